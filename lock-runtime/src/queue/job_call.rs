@@ -109,7 +109,12 @@ impl<R> JobCall<R> {
                 self.inner.set(CallOptions::for_worker, wait);
             }
             None => {
-                self.taken = self.key_with_unfinished_jobs().await?;
+                let manager = self.manager.clone().or_else(LockManager::current);
+                // If the call has no manager or no key, the acquire below reports that error.
+                if let Some((manager, key)) = manager.zip(self.inner.requested_key().cloned()) {
+                    let options = self.inner.options();
+                    self.taken = enqueue::key_with_unfinished_jobs(&manager, key, &options).await?;
+                }
                 if self.taken.is_some() {
                     return Ok(Entered::Taken);
                 }
@@ -126,7 +131,7 @@ impl<R> JobCall<R> {
                     return Ok(Entered::Held);
                 }
                 job.set_report(RunReport::Superseded);
-                let output = (self.returns.queued)(job.ticket());
+                let output = (self.returns.queued)(job.lease().ticket());
                 Ok(Entered::Over(Box::new(BodyOutcome::Refused(output))))
             }
             (Err(LockError::Conflict { key, .. }), None) => {
@@ -158,21 +163,6 @@ impl<R> JobCall<R> {
         manager.0.context.capabilities.require_transactions(&key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedJob::of_job(key.namespace(), &job))
-    }
-
-    /// Returns this call's lock key if there are unfinished jobs for that lock. The call must then
-    /// be enqueued behind those jobs, even if the lock is free.
-    fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
-        let manager = self.manager.clone().or_else(LockManager::current);
-        let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
-        async move {
-            match manager.zip(key) {
-                Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
-                // The call has no manager or no key. `try_enter` goes on to acquire the lock, which
-                // reports that error.
-                None => Ok(None),
-            }
-        }
     }
 
     /// Runs `body` while the call holds the lock.
@@ -229,7 +219,7 @@ impl<R> JobCall<R> {
             None => (self.returns.refused)(error),
             Some(job) => {
                 job.set_report(RunReport::Refused(error));
-                (self.returns.queued)(job.ticket())
+                (self.returns.queued)(job.lease().ticket())
             }
         }
     }

@@ -7,15 +7,14 @@
 //! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
 //! before any user code runs.
 
-use std::any::Any;
+use std::any::{Any, type_name};
 use std::cell::RefCell;
 use std::fmt::{Debug, Display};
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::Ticket;
 use super::arguments::{Stored, Unreadable};
 use super::job_lease::JobLease;
 use super::registry::Function;
@@ -82,34 +81,15 @@ impl JobRun {
         &self.0.arguments
     }
 
-    /// Returns the worker's value for a `#[state]` parameter.
-    ///
-    /// # Errors
-    ///
-    /// If the worker has no value of this type.
     pub(super) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
         let state = self.0.state.get();
-        state.ok_or_else(|| Unreadable::state(self.0.function.path, std::any::type_name::<T>()))
+        state.ok_or_else(|| Unreadable::state(self.0.function.path, type_name::<T>()))
     }
 
     /// Awaits `call`, the annotated function's future. Meanwhile, this `JobRun` is stored in a
     /// task-local, from which the function's `JobCall` takes it.
     pub async fn within<F: Future>(&self, call: F) -> F::Output {
-        let mut call = pin!(call);
-        let mut pending_run = Some(self.clone());
-        poll_fn(|context| {
-            let Some(run) = pending_run.take() else {
-                return call.as_mut().poll(context);
-            };
-            STARTING.sync_scope(RefCell::new(Some(run)), || {
-                let polled = call.as_mut().poll(context);
-                // If another attribute awaits before the function creates its `JobCall`, the
-                // `JobRun` is still here. Keep it for the next poll.
-                pending_run = STARTING.with(RefCell::take);
-                polled
-            })
-        })
-        .await
+        STARTING.scope(RefCell::new(Some(self.clone())), pin!(call)).await
     }
 
     /// Reports that this worker cannot run the job, because it cannot read an argument or lacks a
@@ -123,25 +103,20 @@ impl JobRun {
     /// Reports an error instead if a wrapper, such as another attribute, skipped the function or
     /// moved it to another task.
     pub fn ended(&self, output: Result<(), String>) {
-        let started = self.0.started.load(Ordering::Acquire);
-        self.set_report(RunReport::Ended(if started {
-            output
-        } else {
-            let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
-            Err(format!(
-                "the function did not run in the worker's task, because another attribute or a wrapper skipped it or moved it to another task{instead}; check the function's other attributes"
-            ))
-        }));
+        if self.0.started.load(Ordering::Acquire) {
+            return self.set_report(RunReport::Ended(output));
+        }
+        let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
+        self.set_report(RunReport::Ended(Err(format!(
+            "the function did not run in the worker's task, because another attribute or a wrapper skipped it or moved it to another task{instead}; check the function's other attributes"
+        ))));
     }
 
     /// Returns the current run if a worker is calling `function`, and `None` for a direct call.
     pub(super) fn starting(function: &'static Function) -> Option<Self> {
-        let take = |starting: &RefCell<Option<Self>>| {
-            starting
-                .borrow_mut()
-                .take_if(|run| std::ptr::eq(run.0.function, function))
-        };
-        let run = STARTING.try_with(take).ok()??;
+        let is_for_function = |run: &mut Self| std::ptr::eq(run.0.function, function);
+        let taken = STARTING.try_with(|starting| starting.borrow_mut().take_if(is_for_function));
+        let run = taken.ok()??;
         run.0.started.store(true, Ordering::Release);
         Some(run)
     }
@@ -152,10 +127,6 @@ impl JobRun {
 
     pub(super) fn lease(&self) -> &JobLease {
         &self.0.lease
-    }
-
-    pub(super) fn ticket(&self) -> Ticket {
-        self.0.lease.ticket()
     }
 
     /// Records how the run ended. Only the first report is kept.
@@ -220,12 +191,7 @@ pub trait ShownByType {
 
 impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
-        let describe = |_: &E| {
-            format!(
-                "the function returned an error of type `{}`",
-                std::any::type_name::<E>()
-            )
-        };
+        let describe = |_: &E| format!("the function returned an error of type `{}`", type_name::<E>());
         self.0.as_ref().map(drop).map_err(describe)
     }
 }

@@ -70,13 +70,10 @@ impl Function {
     /// Checks that every parameter of the function has a value, either in the job's `arguments` or
     /// in the worker's `state`.
     pub(super) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
-        self.inputs
-            .iter()
-            .try_for_each(|parameter| match parameter.state_type() {
-                Some(input) if !state.has((input.id)()) => Err(Unreadable::state(self.path, (input.name)())),
-                Some(_) => Ok(()),
-                None => parameter.check(arguments),
-            })
+        self.inputs.iter().try_for_each(|input| match input.state_type() {
+            Some(wanted) if !state.has(wanted.id) => Err(Unreadable::state(self.path, wanted.name)),
+            _ => input.check(arguments),
+        })
     }
 
     fn states(&self) -> impl Iterator<Item = StateType> {
@@ -128,8 +125,8 @@ pub const fn state<T: Any>() -> State<T> {
 impl<T: Any> Input for State<T> {
     fn state_type(&self) -> Option<StateType> {
         Some(StateType {
-            id: TypeId::of::<T>,
-            name: type_name::<T>,
+            id: TypeId::of::<T>(),
+            name: type_name::<T>(),
         })
     }
 
@@ -151,8 +148,8 @@ impl<T: Any> State<T> {
 
 /// The type of a `#[state]` parameter.
 pub struct StateType {
-    id: fn() -> TypeId,
-    name: fn() -> &'static str,
+    id: TypeId,
+    name: &'static str,
 }
 
 /// An entry of `DISTRIBUTED_LOCK_FUNCTIONS`.
@@ -200,23 +197,24 @@ impl Functions {
         // registering it through the linker.
         #[cfg(test)]
         let functions = functions.chain([&super::tests::FUNCTION]);
-        Self::of(functions)
+        Self::of(functions).map_err(|reason| LockError::InvalidWorker { reason })
     }
 
-    fn of(functions: impl Iterator<Item = &'static Function>) -> Result<Self, LockError> {
+    fn of(functions: impl Iterator<Item = &'static Function>) -> Result<Self, String> {
         let mut by_path: BTreeMap<&'static str, &'static Function> = BTreeMap::new();
         for function in functions {
             let path = function.path;
             for known in std::iter::once(&path).chain(function.formerly) {
                 if let Some(other) = by_path.insert(known, function) {
-                    return Err(invalid(same_path_text(known, function, other)));
+                    return Err(same_path_text(known, function, other));
                 }
             }
-            if let Some(repeated) = repeated_type(function.states()) {
-                return Err(invalid(format!(
+            let mut seen = HashSet::new();
+            if let Some(repeated) = function.states().find(|state| !seen.insert(state.id)) {
+                return Err(format!(
                     "`{path}` has two `#[state]` parameters of the type `{}`, but a worker has only one value per type; wrap one of the two in a newtype",
-                    (repeated.name)()
-                )));
+                    repeated.name
+                ));
             }
         }
         Ok(Self(by_path))
@@ -228,8 +226,8 @@ impl Functions {
         // Skip the entries for `formerly` paths, so that each function is reported only once.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
         functions.flat_map(move |(path, function)| {
-            let missing = function.states().filter(|input| !state.has((input.id)()));
-            missing.map(|input| missing_state_text(path, (input.name)()))
+            let missing = function.states().filter(|input| !state.has(input.id));
+            missing.map(|input| missing_state_text(path, input.name))
         })
     }
 
@@ -256,15 +254,6 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     )
 }
 
-fn repeated_type(mut states: impl Iterator<Item = StateType>) -> Option<StateType> {
-    let mut seen = HashSet::new();
-    states.find(|state| !seen.insert((state.id)()))
-}
-
-fn invalid(reason: String) -> LockError {
-    LockError::InvalidWorker { reason }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,7 +274,7 @@ mod tests {
     fn refusal(functions: &[&'static Function]) -> String {
         match Functions::of(functions.iter().copied()) {
             Ok(_) => panic!("they were taken"),
-            Err(error) => error.to_string(),
+            Err(reason) => reason,
         }
     }
 
