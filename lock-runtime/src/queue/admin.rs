@@ -8,11 +8,12 @@ use uuid::Uuid;
 
 use super::Ticket;
 use super::job::{FailureReason, Job, JobOutcome};
-use super::store_client::{CALLER_TIMEOUT, JobStoreClient, StoreRequest};
+use super::store_client::{JobStoreClient, StoreRequest};
 use crate::backend::SubscribeTo;
 use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::error::LockError;
 use crate::manager::LockManager;
+use crate::telemetry::millis;
 
 /// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
@@ -88,10 +89,8 @@ impl Queue {
     /// See [`Queue`].
     pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
         let limit = limit.min(MAX_LISTED);
-        let page = self
-            .request(move |store, timeout| store.list(state, offset, limit, timeout))
-            .await?;
-        Ok(page.into_iter().map(Job::new).collect())
+        let page = self.request(move |store, timeout| store.list(state, offset, limit, timeout));
+        Ok(page.await?.into_iter().map(Job::new).collect())
     }
 
     /// Returns one page of the dead letters. The same as [`list`](Self::list) with
@@ -133,8 +132,8 @@ impl Queue {
     /// Cancel safe. The job is not affected.
     pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
-        let channel = client.store().end_channel(ticket.0);
-        let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(&channel));
+        let channel = client.store.end_channel(ticket.0);
+        let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
         // Subscribe before reading the state, so that the job's end notification cannot be missed.
         // If the subscription fails, the loop still polls.
         let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
@@ -231,10 +230,9 @@ impl Queue {
     /// Applies `action` to the dead letters that died at least `age` before `now`, and returns
     /// their number. `now` is in Unix milliseconds on the server's clock.
     pub(crate) async fn sweep_dead_at(&self, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
-        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         // Fix the cutoff before the loop. Otherwise, if `action` retries jobs, a job that dies
         // again during the sweep would be retried a second time.
-        let Some(until) = now.checked_sub(age) else {
+        let Some(until) = now.checked_sub(millis(age)) else {
             return Ok(0);
         };
         let mut all = 0;
@@ -255,7 +253,9 @@ impl Queue {
 
     async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
-        let reply = client.request(CALLER_TIMEOUT, request, |reply| reply).await;
-        reply.map_err(|failure| client.error(None, failure))
+        client
+            .request(request)
+            .await
+            .map_err(|failure| client.error(None, failure))
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio_util::task::TaskTracker;
 
-use super::arguments::{Arguments, Stored, Unstorable};
+use super::arguments::{Arguments, Stored};
 use super::payload::Payload;
 use super::registry::Function;
-use super::store_client::{CALLER_TIMEOUT, JobStoreClient};
+use super::store_client::JobStoreClient;
 use super::{Ticket, telemetry};
 use crate::backend::Applied;
 use crate::backend::job_store::{EnqueueReply, NewJob};
@@ -40,16 +40,12 @@ pub(super) async fn key_with_unfinished_jobs(
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
-    let (clock, group) = (client.background().clock, Arc::<str>::from(key.as_str()));
+    let (clock, group) = (client.background.clock, Arc::<str>::from(key.as_str()));
     let started = clock.now();
-    let reply = client.request(
-        CALLER_TIMEOUT,
-        move |store, timeout| {
-            let group = Arc::clone(&group);
-            Box::pin(async move { store.has_unfinished(&group, timeout).await })
-        },
-        |has_unfinished| has_unfinished,
-    );
+    let reply = client.request(move |store, timeout| {
+        let group = Arc::clone(&group);
+        Box::pin(async move { store.has_unfinished(&group, timeout).await })
+    });
     let not_acquired = |outcome| resolved.lease.metrics.not_acquired(outcome, clock.now().since(started));
     match reply.await {
         Ok(false) => Ok(None),
@@ -84,21 +80,14 @@ pub(super) async fn enqueue(
         ticket,
         has_reply: false,
     };
-    let reply = client
-        .request(
-            CALLER_TIMEOUT,
-            move |store, timeout| {
-                let job = Arc::clone(&job);
-                Box::pin(async move { store.enqueue(&job, timeout).await })
-            },
-            |reply| reply,
-        )
-        .await;
+    let request = client.request(move |store, timeout| {
+        let job = Arc::clone(&job);
+        Box::pin(async move { store.enqueue(&job, timeout).await })
+    });
+    let reply = request.await;
     // Withdraw the job on drop only if it is unknown whether the backend stored it. `Applied::No`
     // means that it did not.
-    pending.has_reply = reply
-        .as_ref()
-        .map_or_else(|failure| failure.applied == Applied::No, |_| true);
+    pending.has_reply = !matches!(&reply, Err(failure) if failure.applied != Applied::No);
     match reply {
         Ok(EnqueueReply::Stored) => {
             telemetry::stored(&key, manager.0.context.redact_keys, function.path, ticket);
@@ -117,13 +106,11 @@ pub(super) fn new_job(
     arguments: Arguments,
 ) -> Result<NewJob, LockError> {
     let settings = &manager.0.context.queue;
-    let arguments = arguments
-        .0
-        .map_err(|Unstorable { name, error }| LockError::Unstorable {
-            key: key.clone(),
-            argument: name,
-            source: error,
-        })?;
+    let arguments = arguments.0.map_err(|unstorable| LockError::Unstorable {
+        key: key.clone(),
+        argument: unstorable.name,
+        source: unstorable.error,
+    })?;
     let mut trace = BTreeMap::new();
     if let Some(propagation) = &settings.propagation {
         propagation.inject(&mut trace);

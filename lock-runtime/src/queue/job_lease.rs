@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::Ticket;
 use super::job::FailureReason;
-use super::store_client::{CALLER_TIMEOUT, JobStoreClient};
+use super::store_client::JobStoreClient;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::join_all::join_all;
@@ -24,8 +24,8 @@ const LEASES_PER_REQUEST: usize = 100;
 
 /// The job leases of one worker, and the task that extends them.
 pub(super) struct JobLeases {
-    client: JobStoreClient,
-    lease: Duration,
+    pub(super) client: JobStoreClient,
+    pub(super) lease: Duration,
     /// Maps the id of each leased job to the token of its job lease.
     held: Mutex<BTreeMap<Uuid, Uuid>>,
     settling: TaskTracker,
@@ -56,19 +56,11 @@ impl JobLeases {
             slot_freed: Notify::new(),
         });
         let heartbeat = Arc::clone(&leases).heartbeat();
-        let heartbeat = AbortOnDropHandle::new(leases.client.background().spawn(heartbeat));
+        let heartbeat = AbortOnDropHandle::new(leases.client.background.spawn(heartbeat));
         (leases, heartbeat)
     }
 
-    pub(super) fn client(&self) -> &JobStoreClient {
-        &self.client
-    }
-
-    pub(super) fn lease(&self) -> Duration {
-        self.lease
-    }
-
-    /// Records that this worker has stopped leasing jobs. From now on, `settle` always notifies the
+    /// Records that this worker has stopped leasing jobs. From now on, each result notifies the
     /// other workers, so that they pick up the next job.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
@@ -100,7 +92,7 @@ impl JobLeases {
     /// Extends the job leases every third of their TTL. If one extension fails, two thirds of the
     /// TTL remain to try again.
     async fn heartbeat(self: Arc<Self>) {
-        let clock = self.client.background().clock;
+        let clock = self.client.background.clock;
         loop {
             clock.sleep_until(clock.now().plus(self.lease / 3)).await;
             self.extend_all().await;
@@ -111,7 +103,7 @@ impl JobLeases {
         let all: Vec<(Uuid, Uuid)> = self.held.lock().iter().map(|(id, token)| (*id, *token)).collect();
         // Send the batches concurrently, so that a slow reply does not delay the other requests.
         join_all(all.chunks(LEASES_PER_REQUEST).map(|batch| async move {
-            if let Err(failure) = self.extend(batch.to_vec()).await {
+            if let Err(failure) = self.extend(batch).await {
                 self.client.record_failure(&failure);
             }
         }))
@@ -122,23 +114,19 @@ impl JobLeases {
     ///
     /// If a job lease is lost, the job keeps running under its lock, and its result is still
     /// accepted.
-    async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
-        let (sent, lease) = (leases.clone(), self.lease);
+    async fn extend(&self, batch: &[(Uuid, Uuid)]) -> BackendResult<()> {
+        let (leases, lease) = (batch.to_vec(), self.lease);
         // The heartbeat runs every third of the TTL, so the job leases have two thirds left. Wait
         // no longer than that.
-        let limits = lease * 2 / 3;
-        let extended = self
-            .client
-            .request(
-                limits,
-                move |store, timeout| {
-                    let leases = leases.clone();
-                    Box::pin(async move { store.extend(&leases, lease, timeout).await })
-                },
-                |extended| extended,
-            )
-            .await?;
-        for ((id, token), extended) in sent.into_iter().zip(extended) {
+        let extended = self.client.request_with(
+            lease * 2 / 3,
+            move |store, timeout| {
+                let leases = leases.clone();
+                Box::pin(async move { store.extend(&leases, lease, timeout).await })
+            },
+            |extended| extended,
+        );
+        for (&(id, token), extended) in batch.iter().zip(extended.await?) {
             if !extended {
                 self.forget(id, token);
             }
@@ -154,37 +142,6 @@ impl JobLeases {
             held.remove(&id);
         }
     }
-
-    /// Stores the result of a job. Retries indefinitely, because a job without a stored result
-    /// would run again. Keeps extending the job lease meanwhile, so that no other worker starts the
-    /// job.
-    fn settle(
-        self: &Arc<Self>,
-        id: Uuid,
-        token: Uuid,
-        result: JobResult,
-        has_left_slot: bool,
-    ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // The result may let another job run, so notify the other workers. Skip that only if the
-        // job is finished and this worker will poll anyway, to refill the freed slot.
-        let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
-        let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
-        let (sender, receiver) = oneshot::channel();
-        let leases = Arc::clone(self);
-        self.client.request_in_background(
-            &self.settling,
-            Duration::MAX,
-            move |store, timeout| {
-                let result = result.clone();
-                Box::pin(async move { store.settle(id, token, &result, notify, timeout).await })
-            },
-            move |reply| {
-                leases.forget(id, token);
-                drop(sender.send(reply));
-            },
-        );
-        receiver
-    }
 }
 
 /// The lease of one job. If it is dropped before the body has succeeded or a result is stored, the
@@ -193,9 +150,8 @@ pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
     token: Uuid,
-    /// The job's base retry delay. `drop` uses it to schedule a retry after a panic.
-    delay: Duration,
-    attempts_made: u32,
+    /// The delay before the next attempt, if the worker panics.
+    retry_delay: Duration,
     /// True if the job was leased ahead of schedule, in case its lock is already free.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
@@ -213,13 +169,12 @@ impl JobLease {
             leases: Arc::clone(leases),
             id: job.id,
             token: job.token,
-            delay: job.delay,
-            attempts_made: job.attempts_made,
+            retry_delay: retry_delay(job.delay, job.attempts_made),
             is_early: !job.early.is_zero(),
             has_succeeded: AtomicBool::new(false),
             has_left_slot: AtomicBool::new(false),
             settled: AtomicBool::new(false),
-            _unfinished: leases.client.context().releases.token(),
+            _unfinished: leases.client.context.releases.token(),
         }
     }
 
@@ -232,11 +187,7 @@ impl JobLease {
     /// lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
-        let started = client.request(
-            CALLER_TIMEOUT,
-            move |store, timeout| store.start(id, token, lease, timeout),
-            |is_ours| is_ours,
-        );
+        let started = client.request(move |store, timeout| store.start(id, token, lease, timeout));
         started.await.map_err(|failure| client.error(None, failure))
     }
 
@@ -254,15 +205,36 @@ impl JobLease {
 
     pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
         self.settled.store(true, Ordering::Release);
-        let has_left_slot = self.has_left_slot.load(Ordering::Acquire);
-        let settled = self.leases.settle(self.id, self.token, result, has_left_slot).await;
-        settled.unwrap_or_else(|_| {
-            Err(BackendError::new(
-                BackendErrorKind::Permanent,
-                Applied::Unknown,
-                "the background thread has ended, because the manager was shut down",
-            ))
+        self.send_result(result).await.unwrap_or_else(|_| {
+            let reason = "the background thread has ended, because the manager was shut down";
+            Err(BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason))
         })
+    }
+
+    /// Stores the result of the job. Retries indefinitely, because a job without a stored result
+    /// would run again. Keeps extending the job lease meanwhile, so that no other worker starts the
+    /// job.
+    fn send_result(&self, result: JobResult) -> oneshot::Receiver<BackendResult<SettleReply>> {
+        let (id, token) = (self.id, self.token);
+        let leases = Arc::clone(&self.leases);
+        // The result may let another job run, so notify the other workers. Skip that only if the
+        // job is finished and this worker will poll anyway, to refill the freed slot.
+        let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
+        let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
+        let (sender, receiver) = oneshot::channel();
+        self.leases.client.request_in_background(
+            &self.leases.settling,
+            Duration::MAX,
+            move |store, timeout| {
+                let result = result.clone();
+                Box::pin(async move { store.settle(id, token, &result, notify, timeout).await })
+            },
+            move |reply| {
+                leases.forget(id, token);
+                drop(sender.send(reply));
+            },
+        );
+        receiver
     }
 }
 
@@ -279,7 +251,7 @@ impl Drop for JobLease {
             JobResult::Done
         } else if std::thread::panicking() {
             JobResult::Retry {
-                delay: retry_delay(self.delay, self.attempts_made),
+                delay: self.retry_delay,
                 for_lock: false,
                 cause: FailureReason::Exhausted.name().to_owned(),
                 error: "the worker panicked outside of the body".to_owned(),
@@ -287,6 +259,6 @@ impl Drop for JobLease {
         } else {
             JobResult::HandedBack
         };
-        drop(self.leases.settle(self.id, self.token, result, has_left_slot));
+        drop(self.send_result(result));
     }
 }

@@ -5,11 +5,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::job_store::JobStore;
-use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
@@ -25,9 +26,9 @@ pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub(super) struct JobStoreClient {
-    context: Arc<ManagerContext>,
-    background: Arc<BackgroundRuntime>,
-    store: Arc<dyn JobStore>,
+    pub(super) context: Arc<ManagerContext>,
+    pub(super) background: Arc<BackgroundRuntime>,
+    pub(super) store: Arc<dyn JobStore>,
 }
 
 impl JobStoreClient {
@@ -40,22 +41,6 @@ impl JobStoreClient {
             context,
             store,
         })
-    }
-
-    pub(super) fn context(&self) -> &Arc<ManagerContext> {
-        &self.context
-    }
-
-    pub(super) fn background(&self) -> &Arc<BackgroundRuntime> {
-        &self.background
-    }
-
-    pub(super) fn store(&self) -> &Arc<dyn JobStore> {
-        &self.store
-    }
-
-    pub(super) fn backend(&self) -> &Arc<dyn Backend> {
-        &self.context.backend
     }
 
     /// Records that a worker's request failed. The manager logs this as a backend outage, with rate
@@ -72,52 +57,44 @@ impl JobStoreClient {
             .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
     }
 
-    /// Retries `request` until there is a reply, a permanent failure, or a timeout. The request
-    /// must be idempotent.
-    ///
-    /// `read` converts the reply. It runs in the background task that sends the request, so it runs
-    /// even if this future is dropped while it waits for the reply.
-    pub(super) async fn request<T, R, Q>(
+    /// Retries `request` until there is a reply, a permanent failure, or [`CALLER_TIMEOUT`] is
+    /// over. The request must be idempotent.
+    pub(super) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
+        self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
+    }
+
+    /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply. It runs in the
+    /// background task that sends the request, so it runs even if this future is dropped.
+    pub(super) async fn request_with<T: Send + 'static, R: Send + 'static>(
         &self,
         timeout: Duration,
-        request: Q,
+        request: impl StoreRequest<T>,
         read: impl FnOnce(T) -> R + Send + 'static,
-    ) -> BackendResult<R>
-    where
-        T: Send + 'static,
-        R: Send + 'static,
-        Q: StoreRequest<T>,
-    {
-        let retrying = self.retry_request(timeout, request, read);
+    ) -> BackendResult<R> {
+        let retrying = self.retry_request(timeout, request).map_ok(read);
         // Opt out of tokio's cooperative budget. If the caller runs another executor's `block_on`
         // inside a tokio task, the budget is never refilled, and this await could stay pending
         // forever.
-        unconstrained(self.background.spawn(retrying))
-            .await
-            .unwrap_or_else(|error| {
-                Err(BackendError {
-                    kind: BackendErrorKind::Permanent,
-                    applied: Applied::Unknown,
-                    reason: "the job queue request was interrupted, because its background task panicked or its runtime shut down; look for an earlier panic message"
-                        .to_owned(),
-                    source: Some(error.into()),
-                })
-            })
+        let ended = unconstrained(self.background.spawn(retrying)).await;
+        ended.map_err(|error| BackendError {
+            kind: BackendErrorKind::Permanent,
+            applied: Applied::Unknown,
+            reason: "the job queue request was interrupted, because its background task panicked or its runtime shut down; look for an earlier panic message"
+                .to_owned(),
+            source: Some(error.into()),
+        })?
     }
 
     /// Like [`request`](Self::request), but returns immediately. A background task, which `tracker`
     /// tracks, sends the request and passes the reply or the final error to `read`.
-    pub(super) fn request_in_background<T, Q>(
+    pub(super) fn request_in_background<T: Send + 'static>(
         &self,
         tracker: &TaskTracker,
         timeout: Duration,
-        request: Q,
+        request: impl StoreRequest<T>,
         read: impl FnOnce(BackendResult<T>) + Send + 'static,
-    ) where
-        T: Send + 'static,
-        Q: StoreRequest<T>,
-    {
-        let retrying = self.retry_request(timeout, request, |reply| reply);
+    ) {
+        let retrying = self.retry_request(timeout, request);
         // Hold this token until the request has ended, so that a shutdown waits for the request.
         let unfinished = self.context.releases.token();
         let retrying = async move {
@@ -127,26 +104,18 @@ impl JobStoreClient {
         self.background.spawn(tracker.track_future(retrying));
     }
 
-    fn retry_request<T, R, Q, F>(
+    fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(
         &self,
         timeout: Duration,
         request: Q,
-        read: F,
-    ) -> impl Future<Output = BackendResult<R>> + Send + use<T, R, Q, F>
-    where
-        T: Send + 'static,
-        Q: StoreRequest<T>,
-        F: FnOnce(T) -> R + Send,
-    {
-        let (store, deadline) = (
-            Arc::clone(&self.store),
-            Deadline::after(&self.background.without_thread(), timeout),
-        );
+    ) -> impl Future<Output = BackendResult<T>> + Send + use<T, Q> {
+        let store = Arc::clone(&self.store);
+        let deadline = Deadline::after(&self.background.without_thread(), timeout);
         async move {
             let mut delays = doubling_delays();
             let policy = |error: &BackendError| delays.next().filter(|_| error.kind == BackendErrorKind::Transient);
             let send = || request(&*store, REPLY_TIMEOUT.min(deadline.left()));
-            retry(&deadline, policy, send).await.map(read)
+            retry(&deadline, policy, send).await
         }
     }
 

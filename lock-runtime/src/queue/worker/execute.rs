@@ -31,7 +31,7 @@ pub(super) struct WorkerContext {
     pub(super) manager: LockManager,
     pub(super) functions: Functions,
     pub(super) state: WorkerState,
-    pub(super) watches: LockWatches,
+    pub(super) watches: Arc<LockWatches>,
     /// The functions for which this worker has already warned that it cannot run their jobs.
     pub(super) reported_functions: Mutex<HashSet<String>>,
 }
@@ -48,8 +48,7 @@ impl WorkerContext {
     }
 
     fn report_unsupported(&self, function: &str, reason: &str) {
-        let is_new = self.reported_functions.lock().insert(function.to_owned());
-        if is_new {
+        if self.reported_functions.lock().insert(function.to_owned()) {
             telemetry::unsupported(function, reason, self.manager.0.context.redact_keys);
         }
     }
@@ -231,18 +230,14 @@ fn truncate(text: &str) -> String {
     if text.len() <= MAX_BYTES {
         return text.to_owned();
     }
-    let end = (0..=MAX_BYTES)
-        .rev()
-        .find(|end| text.is_char_boundary(*end))
-        .unwrap_or_default();
+    let end = (0..=MAX_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
     format!("{}…", &text[..end])
 }
 
 async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, after: AfterRun) {
-    let result = after.result;
-    match lease.settle(result.clone()).await {
+    match lease.settle(after.result.clone()).await {
         Ok(reply) => {
-            telemetry::run_settled(run, job, &result, reply, context.manager.0.context.redact_keys);
+            telemetry::run_settled(run, job, &after.result, reply, context.manager.0.context.redact_keys);
             if let (SettleReply::Settled, Some(delay)) = (reply, after.watch_after) {
                 context.watches.watch(job.id, &job.group, delay);
             }

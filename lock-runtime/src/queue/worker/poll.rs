@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::super::job_lease::{JobLease, JobLeases};
@@ -18,7 +19,7 @@ use super::super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use super::super::telemetry;
 use super::Worker;
 use super::execute::{WorkerContext, run_job};
-use super::lock_watches::LockWatches;
+use super::lock_watches::{LockWatches, MAX_WATCHED_LOCKS};
 use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
 };
@@ -34,9 +35,6 @@ const JOBS_PER_POLL: usize = 100;
 /// The maximum number of concurrent polls. A worker sends more than one only while it has a backlog
 /// of due jobs.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// The maximum number of locks that a worker watches for a release. A job whose lock is not watched
-/// cannot start early, and waits for its next scheduled attempt.
-const MAX_WATCHED_LOCKS: usize = 1_000;
 /// When the worker is notified of new jobs, it fetches this many of the newest waiting jobs, and
 /// watches for the release of their locks. Older jobs are found by the periodic fetch at
 /// `Poller::next_survey`.
@@ -51,16 +49,16 @@ const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobStoreClient, stop: F) {
-    let manager = Arc::clone(client.context());
-    let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(client.store().channel()));
+    let manager = Arc::clone(&client.context);
+    let mut subscription = manager.backend.subscribe(SubscribeTo::Jobs(client.store.channel()));
     let (leases, _heartbeat) = JobLeases::new(client.clone(), worker.lease);
-    let watches = LockWatches::new(client, MAX_WATCHED_LOCKS);
-    let end_watches = watches.end_with();
+    let stopped = CancellationToken::new();
+    let end_watches = stopped.clone().drop_guard();
     let context = Arc::new(WorkerContext {
         manager: worker.manager,
         functions,
         state: worker.state,
-        watches: watches.clone(),
+        watches: LockWatches::new(client, stopped),
         reported_functions: Mutex::default(),
     });
     // `running` is declared after the values that its tasks use, so that the tasks are dropped
@@ -82,12 +80,12 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             biased;
             _ = stop.as_mut() => break,
             () = manager.shutdown_started.cancelled() => break,
-            Some(reply) = poller.next_reply() => {
-                for (lease, job) in reply.leased {
+            Some(PollReply { reply, leased }) = poller.next_reply() => {
+                for (lease, job) in leased {
                     running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
                 }
                 for upcoming in reply.upcoming {
-                    watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
+                    context.watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
                 }
             }
             Some(ended) = running.join_next() => {
@@ -97,7 +95,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             }
             () = leases.slot_freed() => {}
             _ = subscription.notified(), if room > 0 => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
-            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL), &manager.owner),
+            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL)),
         }
     }
     leases.stop();
@@ -136,7 +134,12 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-type PollReply = BackendResult<(LeasedJobs, Vec<(JobLease, LeasedJob)>)>;
+#[derive(Default)]
+struct PollReply {
+    reply: LeasedJobs,
+    /// The jobs that were taken out of `reply`, each with its job lease.
+    leased: Vec<(JobLease, LeasedJob)>,
+}
 
 /// Decides when to lease jobs, and what to request.
 struct Poller<'a> {
@@ -144,7 +147,7 @@ struct Poller<'a> {
     context: &'a WorkerContext,
     worker_id: Uuid,
     concurrency: usize,
-    in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, PollReply)>>,
+    in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, BackendResult<PollReply>)>>,
     /// The total number of jobs that the requests in `in_flight` and `unanswered` ask for. The
     /// worker keeps room for them.
     requested: usize,
@@ -172,12 +175,6 @@ struct Poller<'a> {
     /// `Some` while polls fail. As long as the guard exists, the manager does not log that the
     /// backend is available again, even if other requests succeed.
     outage: Option<FailureGuard>,
-}
-
-#[derive(Default)]
-struct PollResult {
-    leased: Vec<(JobLease, LeasedJob)>,
-    upcoming: Vec<crate::backend::job_store::UpcomingJob>,
 }
 
 impl<'a> Poller<'a> {
@@ -239,10 +236,10 @@ impl<'a> Poller<'a> {
         }
     }
 
-    fn poll(&mut self, wanted: usize, worker: &str) {
+    fn poll(&mut self, wanted: usize) {
         let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
         let request = self.unanswered.pop_front().unwrap_or_else(|| {
-            let request = self.request(wanted, worker);
+            let request = self.request(wanted);
             self.requested += wanted;
             self.look_ahead = LookAhead::Nothing;
             request
@@ -262,14 +259,17 @@ impl<'a> Poller<'a> {
     }
 
     /// Waits for the next poll reply. Returns `None` if no poll is in flight. Cancel safe.
-    async fn next_reply(&mut self) -> Option<PollResult> {
+    async fn next_reply(&mut self) -> Option<PollReply> {
         Some(match self.in_flight.next().await? {
-            (request, Ok((reply, leased))) => self.record_reply(&request, reply, leased),
+            (request, Ok(polled)) => {
+                self.record_reply(&request, &polled);
+                polled
+            }
             (request, Err(failure)) => {
-                let context = self.leases.client().context();
+                let context = &self.leases.client.context;
                 self.outage
                     .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
-                self.leases.client().record_failure(&failure);
+                self.leases.client.record_failure(&failure);
                 self.leases.set_backlog(false);
                 // If several polls fail together, advance the backoff only once.
                 if self.not_before <= Instant::now() {
@@ -277,22 +277,17 @@ impl<'a> Poller<'a> {
                 }
                 self.next = self.not_before;
                 self.unanswered.push_back(request);
-                PollResult::default()
+                PollReply::default()
             }
         })
     }
 
-    fn record_reply(
-        &mut self,
-        request: &LeaseJobsRequest,
-        reply: LeasedJobs,
-        leased: Vec<(JobLease, LeasedJob)>,
-    ) -> PollResult {
+    fn record_reply(&mut self, request: &LeaseJobsRequest, PollReply { reply, leased }: &PollReply) {
         let now = Instant::now();
         self.requested -= request.tokens.len();
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
-        self.leases.client().record_reply();
+        self.leases.client.record_reply();
         // A reply with all the requested jobs omits the list of upcoming jobs, so a later poll must
         // ask for the list again.
         let is_full = leased.len() == request.tokens.len();
@@ -304,8 +299,8 @@ impl<'a> Poller<'a> {
         self.leases.set_backlog(is_full && reply.next == Some(Duration::ZERO));
         self.not_before = if leased.is_empty() { now + POLL_DEBOUNCE } else { now };
         self.supported.retain(|(_, id)| !request.supported.contains(id));
+        self.check_unsupported(&reply.unsupported);
         let found_unsupported = !reply.unsupported.is_empty();
-        self.check_unsupported(reply.unsupported);
         let may_be_more = is_full || found_unsupported || !self.supported.is_empty() || !self.unanswered.is_empty();
         let delay = if may_be_more {
             Duration::ZERO
@@ -319,13 +314,9 @@ impl<'a> Poller<'a> {
         if let Some(dead_letters) = reply.lost_to_eviction {
             telemetry::evicted(dead_letters);
         }
-        PollResult {
-            leased,
-            upcoming: reply.upcoming,
-        }
     }
 
-    fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
+    fn request(&self, wanted: usize) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
             // This poll has no room for the job. Keep the cursor before the job, or the backend
@@ -336,8 +327,8 @@ impl<'a> Poller<'a> {
         };
         LeaseJobsRequest {
             tokens: (0..wanted).map(|_| Uuid::new_v4()).collect(),
-            lease: self.leases.lease(),
-            worker: worker.to_owned(),
+            lease: self.leases.lease,
+            worker: self.leases.client.context.owner.to_string(),
             upcoming: if Instant::now() >= self.next_survey {
                 LookAhead::Soonest(MAX_WATCHED_LOCKS)
             } else {
@@ -353,10 +344,10 @@ impl<'a> Poller<'a> {
 
     /// Goes through `jobs`, which other workers could not run, and adds those that this worker can
     /// run to `self.supported`. Each job is checked only once, because the answer cannot change.
-    fn check_unsupported(&mut self, jobs: Vec<UnsupportedJob>) {
+    fn check_unsupported(&mut self, jobs: &[UnsupportedJob]) {
         // Polls that overlap can return the same jobs.
         let checked = self.last_checked;
-        for job in jobs.into_iter().filter(|job| job.position > checked) {
+        for job in jobs.iter().filter(|job| job.position > checked) {
             self.last_checked = job.position;
             if self.context.supports(&job.payload) {
                 self.supported.push_back((job.position, job.id));
@@ -368,21 +359,19 @@ impl<'a> Poller<'a> {
 /// Leases jobs. Cancel safe: the background task that receives the reply wraps each job in a
 /// `JobLease`. If this future was dropped, those leases are dropped too, which returns the jobs to
 /// the queue.
-async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
+async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
     let owner = Arc::clone(leases);
-    leases
-        .client()
-        .request(
-            CALLER_TIMEOUT,
-            move |store, timeout| {
-                let request = request.clone();
-                Box::pin(async move { store.lease(&request, timeout).await })
-            },
-            move |mut reply: LeasedJobs| {
-                let jobs = std::mem::take(&mut reply.leased);
-                let leased = jobs.into_iter().map(|job| (JobLease::new(&owner, &job), job)).collect();
-                (reply, leased)
-            },
-        )
-        .await
+    let reply = leases.client.request_with(
+        CALLER_TIMEOUT,
+        move |store, timeout| {
+            let request = request.clone();
+            Box::pin(async move { store.lease(&request, timeout).await })
+        },
+        move |mut reply: LeasedJobs| {
+            let jobs = std::mem::take(&mut reply.leased);
+            let leased = jobs.into_iter().map(|job| (JobLease::new(&owner, &job), job)).collect();
+            PollReply { reply, leased }
+        },
+    );
+    reply.await
 }
