@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::fence_counter::FenceCounter;
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
+use super::origin::Origin;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, LastSuccess, OwnerToken, Released, Renewed};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, OwnerToken, Released, Renewed,
+};
 use crate::background::clock::{BootInstant, Clock};
+use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::mutex::Mutex;
@@ -35,7 +38,9 @@ struct LockTableState {
     /// The notifier for each lock name or job channel. An entry without subscribers stays until the
     /// next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
-    fences: FenceCounter,
+    origin: Origin,
+    /// The last fencing token issued for any lock.
+    last_fence: u64,
     /// The cached results and their expiry times.
     #[cfg(feature = "once")]
     results: HashMap<String, (String, BootInstant)>,
@@ -82,12 +87,12 @@ const SWEEP_THRESHOLD: usize = 1_024;
 impl LockTable {
     pub(super) fn after(fence: u64) -> Self {
         let table = Self::default();
-        table.state().fences.last = fence;
+        table.state().last_fence = fence;
         table
     }
 
     pub(super) fn last_fence(&self) -> u64 {
-        self.state().fences.last
+        self.state().last_fence
     }
 
     fn state(&self) -> MutexGuard<'_, LockTableState> {
@@ -112,10 +117,8 @@ impl LockTable {
         let mut state = self.state();
         let since = now.minus(request.waited);
         let refused = |key: &Key| {
-            state
-                .locks
-                .get_mut(key.name())
-                .is_some_and(|lock| !lock.admits(&claim.value, since, now))
+            let lock = state.locks.get_mut(key.name());
+            lock.is_some_and(|lock| !lock.admits(&claim.value, since, now))
         };
         let refused_index = claim.keys.all().iter().position(refused);
         let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
@@ -140,7 +143,7 @@ impl LockTable {
                     state.add_holder(key.name(), holder, since);
                 }
                 Acquired::Granted {
-                    fences: state.fences.next(now, request.fences()),
+                    fences: state.next_fences(now, request.fences()),
                     free_permits: state.free_permits(claim),
                 }
             }
@@ -157,35 +160,19 @@ impl LockTable {
         let Some(lock) = state.held_lock(claim.name(), now) else {
             return Renewed::Missing;
         };
-        match lock.holder_mut(claim) {
-            Some(holder) => {
-                holder.expires = now.plus(ttl);
-                Renewed::Extended
-            }
-            None => Renewed::Taken,
-        }
+        let Some(index) = lock.holder_index(&claim.value) else {
+            return Renewed::Taken;
+        };
+        lock.holders[index].expires = now.plus(ttl);
+        Renewed::Extended
     }
 
     pub(super) fn release(&self, claim: &Claim, after: AfterRelease, now: BootInstant) -> Released {
         let mut state = self.state();
         let was_waiting = claim.is_contended && state.leave_queue(claim.name(), claim);
-        let token = claim.value.token;
         let (released, is_unused) = match state.held_lock(claim.name(), now) {
             None => (Released::Missing, true),
-            Some(lock) => match (
-                lock.holders.iter().position(|holder| holder.value.token == token),
-                after,
-            ) {
-                (None, _) => (Released::Taken, false),
-                (Some(index), AfterRelease::TakenFor(remaining)) => {
-                    lock.holders[index].expires = now.plus(remaining);
-                    (Released::Done, false)
-                }
-                (Some(index), AfterRelease::Nothing) => {
-                    lock.holders.remove(index);
-                    (Released::Done, lock.holders.is_empty() && lock.waiting.is_empty())
-                }
-            },
+            Some(lock) => (lock.release(&claim.value, after, now), lock.is_empty()),
         };
         if is_unused {
             state.locks.remove(claim.name());
@@ -212,10 +199,8 @@ impl LockTable {
             .take(LOCKS_PER_PAGE)
             .collect();
         let last = page.last()?.0.clone();
-        Some((
-            page.iter().filter_map(|(name, lock)| lock.held(name, now)).collect(),
-            last,
-        ))
+        let held = page.iter().filter_map(|(name, lock)| lock.held(name, now));
+        Some((held.collect(), last))
     }
 
     pub(super) fn force_release(&self, name: &str, by: &str, only: Option<&str>, now: BootInstant) -> bool {
@@ -230,7 +215,9 @@ impl LockTable {
             state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
             state.released_by_force.push_front((holder.value.token, by.to_owned()));
         }
-        state.remove_if_unused(name);
+        if state.locks.get(name).is_some_and(Lock::is_empty) {
+            state.locks.remove(name);
+        }
         let topic = state.topic(name);
         drop(state);
         topic.notify();
@@ -247,7 +234,7 @@ impl LockTable {
     pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
         let lock = state.held_lock(claim.name(), now);
-        let holds = lock.is_some_and(|lock| lock.holder_mut(claim).is_some());
+        let holds = lock.is_some_and(|lock| lock.holder_index(&claim.value).is_some());
         if holds {
             state.results.retain(|_, (_, until)| *until > now);
             let stored = (result.to_owned(), now.plus(result_ttl));
@@ -270,7 +257,7 @@ impl LockTable {
 
     /// Returns this table's time, in milliseconds since 1970.
     pub(super) fn unix_millis(&self) -> u64 {
-        self.state().fences.unix_micros(Clock::for_caller().now()) / 1_000
+        self.state().unix_micros(Clock::for_caller().now()) / 1_000
     }
 
     /// Subscribes to the release of a lock, or to a job channel.
@@ -290,6 +277,19 @@ impl LockTable {
 }
 
 impl LockTableState {
+    fn unix_micros(&self, now: BootInstant) -> u64 {
+        self.origin.unix_time(now, Duration::as_micros)
+    }
+
+    /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token
+    /// plus one if that is larger.
+    fn next_fences(&mut self, now: BootInstant, count: u64) -> Fences {
+        let first = self.unix_micros(now).max(self.last_fence + 1);
+        self.last_fence = first + count - 1;
+        let first = Fence::from(first);
+        Fences { first, count }
+    }
+
     /// Removes the expired holders of the lock `name`. Returns the lock, or `None` if it is free.
     fn held_lock(&mut self, name: &str, now: BootInstant) -> Option<&mut Lock> {
         let lock = self.locks.get_mut(name)?;
@@ -300,22 +300,15 @@ impl LockTableState {
     /// Adds a holder, or replaces the one with the same owner token. `since` is when the new holder
     /// started waiting.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
-        match self.locks.get_mut(name) {
-            Some(lock) => {
-                for passed in lock.waiting.iter_mut().filter(|waiting| waiting.since <= since) {
-                    passed.passes = passed.passes.saturating_add(1);
-                }
-                lock.holders.retain(|other| other.value.token != holder.value.token);
-                lock.holders.push(holder);
-            }
-            None => {
-                let lock = Lock {
-                    holders: vec![holder],
-                    waiting: Vec::new(),
-                };
-                self.locks.insert(name.to_owned(), lock);
-            }
+        let Some(lock) = self.locks.get_mut(name) else {
+            self.locks.entry(name.to_owned()).or_default().holders = vec![holder];
+            return;
+        };
+        for passed in lock.waiting.iter_mut().filter(|waiting| waiting.since <= since) {
+            passed.passes = passed.passes.saturating_add(1);
         }
+        lock.holders.retain(|other| other.value.token != holder.value.token);
+        lock.holders.push(holder);
     }
 
     /// Returns how many semaphore permits are still free, or 0 if the claim is not for a semaphore.
@@ -332,13 +325,9 @@ impl LockTableState {
     /// Builds the reply for a claim that cannot get its key at `key_index`. If `request.queue` is
     /// set, also adds the claim to that key's wait queue, or refreshes its entry there.
     fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
-        let lock = self
-            .locks
-            .entry(claim.keys.all()[key_index].name().to_owned())
-            .or_default();
-        let holder = lock
-            .in_the_way_of(&claim.value, now)
-            .map(|holder| StoredLock { key_index, ..holder });
+        let name = claim.keys.all()[key_index].name();
+        let lock = self.locks.entry(name.to_owned()).or_default();
+        let holder = lock.in_the_way_of(&claim.value, key_index, now);
         let Some(queue) = request.queue else {
             return Acquired::Busy(holder);
         };
@@ -349,18 +338,12 @@ impl LockTableState {
             valid_until: now.plus(queue.position_ttl),
             passes: 0,
         };
-        match lock
-            .waiting
-            .iter_mut()
-            .find(|waiting| waiting.value.token == claim.value.token)
-        {
-            Some(own) => {
-                (own.value, own.calls, own.valid_until) = (position.value, position.calls, position.valid_until)
-            }
-            None => {
-                let earlier = lock.waiting.iter().rposition(|waiting| waiting.since <= position.since);
-                lock.waiting.insert(earlier.map_or(0, |index| index + 1), position);
-            }
+        if let Some(index) = lock.waiting_index(&claim.value) {
+            let own = &mut lock.waiting[index];
+            (own.value, own.calls, own.valid_until) = (position.value, position.calls, position.valid_until);
+        } else {
+            let earlier = lock.waiting.iter().rposition(|waiting| waiting.since <= position.since);
+            lock.waiting.insert(earlier.map_or(0, |index| index + 1), position);
         }
         Acquired::Queued(holder)
     }
@@ -372,13 +355,6 @@ impl LockTableState {
         let before = lock.waiting.len();
         lock.waiting.retain(|waiting| waiting.value.token != claim.value.token);
         lock.waiting.len() < before
-    }
-
-    fn remove_if_unused(&mut self, name: &str) {
-        let is_unused = |lock: &Lock| lock.holders.is_empty() && lock.waiting.is_empty();
-        if self.locks.get(name).is_some_and(is_unused) {
-            self.locks.remove(name);
-        }
     }
 
     /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the
@@ -403,6 +379,18 @@ impl Lock {
         self.holders.iter().filter(move |holder| holder.expires > now)
     }
 
+    fn holder_index(&self, value: &OwnerToken) -> Option<usize> {
+        self.holders.iter().position(|holder| holder.value.token == value.token)
+    }
+
+    fn waiting_index(&self, value: &OwnerToken) -> Option<usize> {
+        self.waiting.iter().position(|entry| entry.value.token == value.token)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.holders.is_empty() && self.waiting.is_empty()
+    }
+
     fn is_used(&self, now: BootInstant) -> bool {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
@@ -412,27 +400,21 @@ impl Lock {
     fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);
-        if self.holders.iter().any(|holder| holder.value.token == value.token) {
+        if self.holder_index(value).is_some() {
             return true;
         }
-        if !self
-            .holders
-            .iter()
-            .all(|holder| holder.value.mode.is_compatible(value.mode))
-        {
+        let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
+        if !self.holders.iter().all(|holder| shares(&holder.value)) {
             return false;
         }
-        let ahead = self
-            .waiting
-            .iter()
-            .take_while(|waiting| waiting.value.token != value.token);
-        let mut ahead = ahead.filter(|waiting| waiting.since <= since);
+        let place = self.waiting_index(value).unwrap_or(self.waiting.len());
+        let mut ahead = self.waiting[..place].iter().filter(|waiting| waiting.since <= since);
         if value.mode == LockMode::Exclusive {
             return ahead.all(|waiting| waiting.passes < MAX_PASSES);
         }
         let mut holders = self.holders.len();
         for waiting in ahead {
-            if !waiting.value.mode.is_compatible(value.mode) || !waiting.value.mode.allows(holders) {
+            if !shares(&waiting.value) || !waiting.value.mode.allows(holders) {
                 return false;
             }
             holders += 1;
@@ -440,10 +422,15 @@ impl Lock {
         value.mode.allows(holders)
     }
 
-    fn holder_mut(&mut self, claim: &Claim) -> Option<&mut LockHolder> {
-        self.holders
-            .iter_mut()
-            .find(|holder| holder.value.token == claim.value.token)
+    fn release(&mut self, value: &OwnerToken, after: AfterRelease, now: BootInstant) -> Released {
+        let Some(index) = self.holder_index(value) else {
+            return Released::Taken;
+        };
+        match after {
+            AfterRelease::TakenFor(remaining) => self.holders[index].expires = now.plus(remaining),
+            AfterRelease::Nothing => drop(self.holders.remove(index)),
+        }
+        Released::Done
     }
 
     /// Returns the oldest holder and how long the lock stays held, or `None` if it is free.
@@ -459,16 +446,14 @@ impl Lock {
     /// Returns the oldest holder, for the reply that refuses the claim `value`. `remaining` is the
     /// time until the first holder expires if the claim can share the lock, or else until the last
     /// one does.
-    fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
+    fn in_the_way_of(&self, value: &OwnerToken, key_index: usize, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
-        let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);
-        let first_end = self
-            .holders(now)
-            .filter(shares)
-            .map(|holder| holder.expires.since(now))
-            .min();
+        let holders = self.holders(now);
+        let sharing = holders.filter(|holder| holder.value.mode.is_compatible(value.mode));
+        let first_end = sharing.map(|holder| holder.expires.since(now)).min();
         Some(StoredLock {
             remaining: first_end.or(oldest.remaining),
+            key_index,
             ..oldest
         })
     }

@@ -1,10 +1,10 @@
 //! Locks inside one process (`memory://`), for development and tests. The other backends behave
 //! like this one.
 
-mod fence_counter;
 #[cfg(feature = "queue")]
 mod jobs;
 mod locks;
+mod origin;
 mod schedule_store;
 
 use std::collections::HashMap;

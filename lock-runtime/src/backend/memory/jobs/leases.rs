@@ -43,9 +43,7 @@ impl JobTable {
         if reply.leased.len() < request.tokens.len() {
             reply.upcoming = self.upcoming(request.upcoming, now);
         }
-        let next = [&self.heads, &self.running]
-            .into_iter()
-            .filter_map(|order| order.first());
+        let next = self.heads.first().into_iter().chain(self.running.first());
         reply.next = next.map(|(at, _)| Duration::from_millis(at.saturating_sub(now))).min();
         reply
     }
@@ -71,7 +69,7 @@ impl JobTable {
         let expired = self.unsupported.range(..=died_until.min(all_checked));
         let expired: Vec<Uuid> = expired.map(|(_, id)| *id).collect();
         for id in expired {
-            self.stop_being_unsupported(id);
+            self.leave_phase(id);
             if let Some(job) = self.jobs.get_mut(&id) {
                 let error = job.error.take().unwrap_or_default();
                 job.error = Some(format!("{UNSUPPORTED_ERROR}{error}"));
@@ -81,17 +79,12 @@ impl JobTable {
             }
         }
         let unchecked = self.unsupported.range(request.last_checked.saturating_add(1)..);
-        reply.unsupported = unchecked
-            .take(request.check_limit)
-            .filter_map(|(position, id)| {
-                let payload = self.jobs.get(id)?.payload.clone();
-                Some(UnsupportedJob {
-                    id: *id,
-                    position: *position,
-                    payload,
-                })
-            })
-            .collect();
+        for (&position, &id) in unchecked.take(request.check_limit) {
+            if let Some(job) = self.jobs.get(&id) {
+                let payload = job.payload.clone();
+                reply.unsupported.push(UnsupportedJob { id, position, payload });
+            }
+        }
     }
 
     fn upcoming(&self, look_ahead: LookAhead, now: u64) -> Vec<UpcomingJob> {
@@ -116,7 +109,7 @@ impl JobTable {
                 return;
             };
             let (cause, error) = (EXHAUSTED.to_owned(), WORKER_STOPPED.to_owned());
-            let is_dead = if matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token)) {
+            if matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token)) {
                 job.expired = job.started;
                 let result = JobResult::Retry {
                     delay: retry_delay(job.delay, job.attempts_made),
@@ -124,28 +117,25 @@ impl JobTable {
                     cause,
                     error,
                 };
-                self.end_lease(id, &result, MAX_WORKER_DEATHS, now) == SettleReply::Exhausted
+                self.end_lease(id, &result, MAX_WORKER_DEATHS, now);
             } else {
                 job.stalls += 1;
                 job.error = Some(error);
-                let is_last = job.stalls >= MAX_STALLS;
-                if is_last {
-                    self.stop_running(id);
+                if job.stalls >= MAX_STALLS {
+                    self.leave_phase(id);
                     self.dead_letter(id, cause, now);
                 } else {
                     self.end_lease(id, &JobResult::HandedBack, 1, now);
                 }
-                is_last
-            };
-            if is_dead {
+            }
+            if matches!(self.phase(id), Some(JobPhase::Dead { .. })) {
                 dead.push(id);
             }
         }
     }
 
     fn start_lease(&mut self, id: Uuid, token: Uuid, until: u64, worker: &str) {
-        self.stop_waiting(id);
-        self.stop_being_unsupported(id);
+        self.leave_phase(id);
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
@@ -216,11 +206,11 @@ impl JobTable {
     /// becomes a dead letter. A failing job gets at least `min_attempts` attempts, even if its
     /// `max_attempts` is lower.
     fn end_lease(&mut self, id: Uuid, result: &JobResult, min_attempts: u32, now: u64) -> SettleReply {
-        self.stop_running(id);
+        self.leave_phase(id);
         let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
         };
-        let (death_cause, reply) = match result {
+        match result {
             JobResult::Retry {
                 delay,
                 for_lock,
@@ -232,21 +222,20 @@ impl JobTable {
                 job.for_lock = *for_lock;
                 job.due = now.saturating_add(millis(*delay));
                 if job.attempts_made >= job.max_attempts.max(min_attempts) {
-                    (Some(cause.as_str()), SettleReply::Exhausted)
-                } else {
-                    (None, SettleReply::Settled)
+                    self.dead_letter(id, cause.clone(), now);
+                    return SettleReply::Exhausted;
                 }
             }
             JobResult::Postponed { delay, for_lock, error } => {
                 job.error = Some(error.clone());
                 job.for_lock = *for_lock;
                 job.due = now.saturating_add(millis(*delay));
-                (None, SettleReply::Settled)
             }
             JobResult::Dead { cause, error } => {
                 job.attempts_made += 1;
                 job.error = Some(error.clone());
-                (Some(cause.as_str()), SettleReply::Settled)
+                self.dead_letter(id, cause.clone(), now);
+                return SettleReply::Settled;
             }
             JobResult::Unsupported { cause, error } => {
                 let position = now.saturating_mul(1_000).max(self.last_position + 1);
@@ -258,18 +247,13 @@ impl JobTable {
                 self.notifications.jobs_changed = true;
                 return SettleReply::Settled;
             }
-            JobResult::Done | JobResult::HandedBack => (None, SettleReply::Settled),
-        };
-        if let Some(cause) = death_cause {
-            self.dead_letter(id, cause.to_owned(), now);
-        } else {
-            let due = job.due;
-            job.phase = JobPhase::Waiting { head: None };
-            self.delayed.insert((due, id));
-            self.make_head(id, due);
-            self.notifications.jobs_changed = true;
+            JobResult::Done | JobResult::HandedBack => {}
         }
-        reply
+        let due = job.due;
+        job.phase = JobPhase::Waiting { head: None };
+        self.delayed.insert((due, id));
+        self.make_head(id, due);
+        SettleReply::Settled
     }
 
     fn dead_letter(&mut self, id: Uuid, cause: String, now: u64) {

@@ -10,7 +10,7 @@ mod table;
 mod tests;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -21,8 +21,9 @@ use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
 use crate::backend::memory::locks::LockTable;
+use crate::backend::memory::origin::Origin;
 use crate::backend::memory::ready;
-use crate::background::clock::{BootInstant, Clock};
+use crate::background::clock::Clock;
 use crate::key::RESERVED_PREFIX;
 use crate::mutex::Mutex;
 use crate::telemetry::millis;
@@ -35,17 +36,14 @@ pub(super) struct MemoryJobStore {
 
 pub(super) struct NamespaceJobs {
     table: Mutex<JobTable>,
-    /// When this value was created, as Unix milliseconds and as a `BootInstant`. The pair is used
-    /// to convert other instants to Unix time.
-    origin: (u64, BootInstant),
+    origin: Origin,
 }
 
 impl Default for NamespaceJobs {
     fn default() -> Self {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             table: Mutex::default(),
-            origin: (millis(wall), Clock::for_caller().now()),
+            origin: Origin::now(Clock::for_caller()),
         }
     }
 }
@@ -71,7 +69,8 @@ impl MemoryJobStore {
     /// unlocks the table, and sends the notifications that `step` has collected.
     fn step<'a, T: Send + 'a>(&self, step: impl FnOnce(&mut JobTable, u64) -> T) -> BackendFuture<'a, T> {
         let mut table = self.jobs.table.lock();
-        let reply = step(&mut table, self.now());
+        let now = Clock::for_caller().now();
+        let reply = step(&mut table, self.jobs.origin.unix_time(now, Duration::as_millis));
         let notifications = std::mem::take(&mut table.notifications);
         drop(table);
         if notifications.jobs_changed {
@@ -81,14 +80,6 @@ impl MemoryJobStore {
             self.locks.notify(&self.end_channel(id));
         }
         ready(Ok(reply))
-    }
-
-    fn now(&self) -> u64 {
-        let (wall, moment) = self.jobs.origin;
-        let now = Clock::for_caller().now();
-        // `now` can be earlier than `moment` if a test has paused its clock. `since` never goes
-        // below zero, so add the difference in one direction and subtract the other.
-        (wall + millis(now.since(moment))).saturating_sub(millis(moment.since(now)))
     }
 }
 
@@ -117,10 +108,8 @@ impl JobStore for MemoryJobStore {
     ) -> BackendFuture<'a, Vec<bool>> {
         self.step(|table, now| {
             let until = now.saturating_add(millis(lease));
-            leases
-                .iter()
-                .map(|(id, token)| table.extend(*id, *token, until))
-                .collect()
+            let extended = leases.iter().map(|(id, token)| table.extend(*id, *token, until));
+            extended.collect()
         })
     }
 
@@ -172,15 +161,6 @@ impl JobStore for MemoryJobStore {
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, _timeout: Duration) -> BackendFuture<'_, u64> {
-        self.step(|table, now| {
-            let swept = table.dead_until(until, limit);
-            for id in &swept {
-                match action {
-                    DeadJobAction::Retry => drop(table.retry(*id, now)),
-                    DeadJobAction::Forget => drop(table.cancel(*id, now)),
-                }
-            }
-            u64::try_from(swept.len()).unwrap_or(u64::MAX)
-        })
+        self.step(|table, now| table.sweep_dead(until, limit, action, now))
     }
 }

@@ -10,17 +10,15 @@ use crate::backend::job_store::{FindReply, JobCounts, JobRecord, JobState, Queue
 impl JobTable {
     pub(super) fn count(&mut self, now: u64) -> JobCounts {
         self.update_due(now);
-        let count = |order: &Order| u64::try_from(order.len()).unwrap_or(u64::MAX);
+        let count = |len: usize| u64::try_from(len).unwrap_or(u64::MAX);
+        let oldest_due = self.due.first().map(|(due, _)| now.saturating_sub(*due));
         let counts = QueueCounts {
-            due: count(&self.due),
-            delayed: count(&self.delayed),
-            running: count(&self.running),
-            unsupported: u64::try_from(self.unsupported.len()).unwrap_or(u64::MAX),
-            dead: u64::try_from(self.dead.len()).unwrap_or(u64::MAX),
-            oldest_due: self
-                .due
-                .first()
-                .map(|(due, _)| Duration::from_millis(now.saturating_sub(*due))),
+            due: count(self.due.len()),
+            delayed: count(self.delayed.len()),
+            running: count(self.running.len()),
+            unsupported: count(self.unsupported.len()),
+            dead: count(self.dead.len()),
+            oldest_due: oldest_due.map(Duration::from_millis),
         };
         JobCounts { counts, now }
     }

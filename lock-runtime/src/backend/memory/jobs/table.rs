@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::backend::job_store::{Cancellation, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
+use crate::backend::job_store::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
 use crate::telemetry::millis;
 
 #[derive(Default)]
@@ -147,42 +147,40 @@ impl JobTable {
         self.jobs.insert(id, job);
         if is_first {
             self.make_head(id, due);
-            self.notifications.jobs_changed = true;
         }
     }
 
+    /// Lets workers lease a waiting job from the time `from`, and wakes them.
     pub(super) fn make_head(&mut self, id: Uuid, from: u64) {
         if let Some(JobPhase::Waiting { head }) = self.jobs.get_mut(&id).map(|job| &mut job.phase) {
             if let Some(before) = head.replace(from) {
                 self.heads.remove(&(before, id));
             }
             self.heads.insert((from, id));
+            self.notifications.jobs_changed = true;
         }
     }
 
-    pub(super) fn stop_waiting(&mut self, id: Uuid) {
+    /// Removes a job from the indexes of its phase. The caller then sets the next phase, or removes
+    /// the job.
+    pub(super) fn leave_phase(&mut self, id: Uuid) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
-        let place = (job.due, id);
-        if !self.due.remove(&place) {
-            self.delayed.remove(&place);
-        }
-        if let JobPhase::Waiting { head: Some(from) } = job.phase {
-            self.heads.remove(&(from, id));
-        }
-    }
-
-    pub(super) fn stop_running(&mut self, id: Uuid) {
-        if let Some(&JobPhase::Running { token, until, .. }) = self.phase(id) {
-            self.leases.remove(&token);
-            self.running.remove(&(until, id));
-        }
-    }
-
-    pub(super) fn stop_being_unsupported(&mut self, id: Uuid) {
-        if let Some(&JobPhase::Unsupported { position }) = self.phase(id) {
-            self.unsupported.remove(&position);
+        match job.phase {
+            JobPhase::Waiting { head } => {
+                self.due.remove(&(job.due, id));
+                self.delayed.remove(&(job.due, id));
+                if let Some(from) = head {
+                    self.heads.remove(&(from, id));
+                }
+            }
+            JobPhase::Running { token, until, .. } => {
+                self.leases.remove(&token);
+                self.running.remove(&(until, id));
+            }
+            JobPhase::Unsupported { position } => drop(self.unsupported.remove(&position)),
+            JobPhase::Dead { since } => drop(self.dead.remove(&since)),
         }
     }
 
@@ -209,28 +207,18 @@ impl JobTable {
         if job.for_lock {
             // Let a worker lease the job now, but postpone its due time. For a job that is not due
             // yet, the worker tries the lock once instead of waiting for it.
-            let before = (job.due, next);
+            self.due.remove(&(job.due, next));
+            self.delayed.remove(&(job.due, next));
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
-            let planned = (job.due, next);
-            if !self.due.remove(&before) {
-                self.delayed.remove(&before);
-            }
-            self.delayed.insert(planned);
-            self.make_head(next, now);
-        } else {
-            let due = job.due;
-            self.make_head(next, due);
+            self.delayed.insert((job.due, next));
         }
-        self.notifications.jobs_changed = true;
+        let from = if job.for_lock { now } else { job.due };
+        self.make_head(next, from);
     }
 
     pub(super) fn remove(&mut self, id: Uuid, end: FindReply, now: u64) {
-        self.stop_waiting(id);
-        self.stop_running(id);
-        self.stop_being_unsupported(id);
-        if let Some(&JobPhase::Dead { since }) = self.phase(id) {
-            self.dead.remove(&since);
-        } else {
+        self.leave_phase(id);
+        if !matches!(self.phase(id), Some(JobPhase::Dead { .. })) {
             self.leave_group(id, now);
         }
         self.jobs.remove(&id);
@@ -244,8 +232,8 @@ impl JobTable {
             self.forget_queue.pop_front();
         }
         self.ended.insert(id, end);
-        self.forget_queue
-            .push_back((now.saturating_add(millis(ENDED_JOB_MEMORY)), id));
+        let until = now.saturating_add(millis(ENDED_JOB_MEMORY));
+        self.forget_queue.push_back((until, id));
     }
 
     pub(super) fn withdraw(&mut self, id: Uuid, now: u64) {
@@ -255,22 +243,19 @@ impl JobTable {
     }
 
     pub(super) fn make_due(&mut self, id: Uuid, now: u64) {
-        let waits = self.jobs.get(&id).is_some_and(|job| {
-            job.for_lock && matches!(job.phase, JobPhase::Waiting { head: Some(from) } if from > now)
-        });
-        if waits {
+        if let Some(job) = self.jobs.get(&id)
+            && job.for_lock
+            && matches!(job.phase, JobPhase::Waiting { head: Some(from) } if from > now)
+        {
             self.make_head(id, now);
-            self.notifications.jobs_changed = true;
         }
     }
 
     pub(super) fn cancel(&mut self, id: Uuid, now: u64) -> Cancellation {
         match self.phase(id) {
-            None => match self.ended.get(&id) {
-                // Already cancelled: give a resent request the same reply.
-                Some(FindReply::Cancelled) => Cancellation::Cancelled,
-                _ => Cancellation::NotFound,
-            },
+            // Already cancelled: give a resent request the same reply.
+            None if self.ended.get(&id) == Some(&FindReply::Cancelled) => Cancellation::Cancelled,
+            None => Cancellation::NotFound,
             Some(JobPhase::Running { .. }) => Cancellation::Running,
             Some(JobPhase::Waiting { .. } | JobPhase::Unsupported { .. } | JobPhase::Dead { .. }) => {
                 self.remove(id, FindReply::Cancelled, now);
@@ -303,9 +288,16 @@ impl JobTable {
         true
     }
 
-    pub(super) fn dead_until(&self, until: u64, limit: u32) -> Vec<Uuid> {
+    pub(super) fn sweep_dead(&mut self, until: u64, limit: u32, action: DeadJobAction, now: u64) -> u64 {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let dead = self.dead.range(..=(until, u64::MAX));
-        dead.take(limit).map(|(_, id)| *id).collect()
+        let swept: Vec<Uuid> = dead.take(limit).map(|(_, id)| *id).collect();
+        for &id in &swept {
+            match action {
+                DeadJobAction::Retry => drop(self.retry(id, now)),
+                DeadJobAction::Forget => drop(self.cancel(id, now)),
+            }
+        }
+        u64::try_from(swept.len()).unwrap_or(u64::MAX)
     }
 }

@@ -1,0 +1,34 @@
+//! Converts the instants of the in-memory backend to Unix time.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::background::clock::{BootInstant, Clock};
+
+/// One moment, as Unix time and as a `BootInstant`.
+pub(super) struct Origin {
+    wall: Duration,
+    moment: BootInstant,
+}
+
+impl Default for Origin {
+    fn default() -> Self {
+        Self::now(Clock::Real)
+    }
+}
+
+impl Origin {
+    pub(super) fn now(clock: Clock) -> Self {
+        Self {
+            wall: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            moment: clock.now(),
+        }
+    }
+
+    /// Returns the Unix time of `now` in `unit`, such as [`Duration::as_millis`].
+    pub(super) fn unix_time(&self, now: BootInstant, unit: fn(&Duration) -> u128) -> u64 {
+        // `now` can be earlier than `moment` if a test has paused its clock. `since` never goes
+        // below zero, so add the difference in one direction and subtract the other.
+        let time = (unit(&self.wall) + unit(&now.since(self.moment))).saturating_sub(unit(&self.moment.since(now)));
+        u64::try_from(time).unwrap_or(u64::MAX)
+    }
+}
