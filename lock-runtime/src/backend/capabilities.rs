@@ -49,77 +49,57 @@ impl Capabilities {
     }
 
     pub(crate) fn admin(&self, key: Option<&Key>) -> Result<&Arc<dyn Admin>, LockError> {
-        require(
-            self.admin.as_ref(),
-            key,
-            "`inspect`, `holders` and `force_release`",
-            ALL_BUT_REDLOCK,
-        )
+        require(self.admin.as_ref(), key, "`inspect`, `holders` and `force_release`")
     }
 
     #[cfg(feature = "once")]
     pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultStore>, LockError> {
-        require(self.results.as_ref(), Some(key), "`once`", ALL_BUT_REDLOCK)
+        require(self.results.as_ref(), Some(key), "`once`")
     }
 
     #[cfg(feature = "queue")]
     pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobStore>, LockError> {
-        require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`", ALL_BUT_REDLOCK)
+        require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`")
     }
 
     pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleStore>, LockError> {
-        require(self.schedules.as_ref(), Some(key), "`every`", ALL_BUT_REDLOCK)
+        require(self.schedules.as_ref(), Some(key), "`every`")
     }
 
     pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {
-        require(
-            self.has_shared_holders.then_some(()),
-            Some(key),
-            "`shared` and `permits`",
-            ALL_BUT_REDLOCK,
-        )
+        let holders = self.has_shared_holders.then_some(());
+        require(holders, Some(key), "`shared` and `permits`")
     }
 
     pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
-        require(
-            (!self.has_single_keys_only || !keys.are_several()).then_some(()),
-            Some(keys.first()),
-            "several keys in one call",
-            "one broader key, or a `LockStore` whose `orders_fences_across_keys` returns true",
-        )?;
-        match (keys.all().len(), self.max_keys) {
-            (count, Some(max)) if count > max => Err(LockError::invalid_option(
-                Some(keys.first()),
-                "keys",
-                format!(
-                    "the call has {count} keys, but this backend can lock at most {max} keys at once; lock one broader key instead"
-                ),
-            )),
-            _ => Ok(()),
+        if self.has_single_keys_only && keys.are_several() {
+            let backends = "one broader key, or a `LockStore` whose `orders_fences_across_keys` returns true";
+            return Err(unsupported(Some(keys.first()), "several keys in one call", backends));
         }
+        let count = keys.all().len();
+        if let Some(max) = self.max_keys.filter(|max| count > *max) {
+            let reason = format!(
+                "the call has {count} keys, but this backend can lock at most {max} keys at once; lock one broader key instead"
+            );
+            return Err(LockError::invalid_option(Some(keys.first()), "keys", reason));
+        }
+        Ok(())
     }
 
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
-        let backends = "the `postgres://` URL of the database that runs the transaction";
-        require(
-            self.has_transactions.then_some(()),
-            Some(key),
-            "`Tie` and `PreparedJob`",
-            backends,
-        )
+        if !self.has_transactions {
+            let backends = "the `postgres://` URL of the database that runs the transaction";
+            return Err(unsupported(Some(key), "`Tie` and `PreparedJob`", backends));
+        }
+        Ok(())
     }
 }
 
-fn require<T>(
-    part: Option<T>,
-    key: Option<&Key>,
-    option: &'static str,
-    backends: &'static str,
-) -> Result<T, LockError> {
-    let key = || key.cloned();
-    part.ok_or_else(|| LockError::Unsupported {
-        key: key(),
-        option,
-        backends,
-    })
+fn require<T>(part: Option<T>, key: Option<&Key>, option: &'static str) -> Result<T, LockError> {
+    part.ok_or_else(|| unsupported(key, option, ALL_BUT_REDLOCK))
+}
+
+fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> LockError {
+    let key = key.cloned();
+    LockError::Unsupported { key, option, backends }
 }

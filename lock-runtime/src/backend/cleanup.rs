@@ -50,12 +50,11 @@ pub(super) struct AcquireGuard<'a, S: Server> {
 
 impl<'a, S: Server> AcquireGuard<'a, S> {
     pub(super) fn new(server: &'a S, claim: &'a Claim, request: &'a AcquireRequest) -> Self {
-        let in_flight = InFlight::Nothing;
         Self {
             server,
             claim,
             request,
-            in_flight,
+            in_flight: InFlight::Nothing,
         }
     }
 

@@ -32,7 +32,6 @@ pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;

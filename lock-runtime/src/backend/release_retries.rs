@@ -162,33 +162,19 @@ impl ReleaseRetries {
         let Some(runtime) = self.0.runtime.get() else {
             return;
         };
+        let (retries, background) = (self.clone(), Arc::clone(&runtime));
+        let repeat = move |next, resend_for| {
+            retries.repeat(&background, next, AfterRelease::Nothing, ttl, resend_for, send);
+        };
         let first = match late {
-            LateRequest::None => {
-                return self.repeat(&runtime, Try::First, AfterRelease::Nothing, ttl, Duration::ZERO, send);
-            }
-            LateRequest::Possible => {
-                return self.repeat(
-                    &runtime,
-                    Try::First,
-                    AfterRelease::Nothing,
-                    ttl,
-                    LATE_REQUEST_PERIOD,
-                    send,
-                );
-            }
+            LateRequest::None => return repeat(Try::First, Duration::ZERO),
+            LateRequest::Possible => return repeat(Try::First, LATE_REQUEST_PERIOD),
             LateRequest::Before(first) => first,
         };
-        let (retries, background, in_progress) = (self.clone(), Arc::clone(&runtime), thread_exit::begin_release());
+        let in_progress = thread_exit::begin_release();
         let task = async move {
             if first.await.is_err() {
-                retries.repeat(
-                    &background,
-                    Try::Retry,
-                    AfterRelease::Nothing,
-                    ttl,
-                    LATE_REQUEST_PERIOD,
-                    send,
-                );
+                repeat(Try::Retry, LATE_REQUEST_PERIOD);
             }
             drop(in_progress);
         };

@@ -58,9 +58,8 @@ pub(super) async fn acquire(
         task: None,
         must_release: true,
     };
-    let task = guard
-        .task
-        .insert(shared.client.thread.spawn(Arc::clone(&acquire).run()));
+    let task = shared.client.thread.spawn(Arc::clone(&acquire).run());
+    let task = guard.task.insert(task);
     let joined = Deadline::after(&background, timeout).limit(task).await;
     let joined = joined.map_err(|_| no_reply())?;
     guard.task = None;
@@ -107,10 +106,8 @@ impl Acquire {
             && refusal.number > self.arrived_after
             && !self.is_repeated
         {
-            return refusal
-                .error
-                .as_ref()
-                .map_or(Ok(None), |error| Err(error.without_source()));
+            let error = refusal.error.as_ref();
+            return error.map_or(Ok(None), |error| Err(error.without_source()));
         }
         let number = self.key.acquires.fetch_add(1, Ordering::AcqRel) + 1;
         let (reply, last_refusal) = holding_for(self.stall_timeout, last_refusal, self.request(number)).await;
@@ -132,14 +129,11 @@ impl Acquire {
         let request = client.call(self.timeout, client.store.try_acquire(name, &self.token, self.ttl));
         let mut fence = holding_for(permit_timeout, permit, request).await.0?;
         // A store may accept a repeated `try_acquire` without extending the lock, so renew it.
-        if self.is_repeated
-            && fence.is_some()
-            && client
-                .call(self.timeout, client.store.renew(name, &self.token, self.ttl))
-                .await?
-                != Ownership::Held
-        {
-            fence = None;
+        if self.is_repeated && fence.is_some() {
+            let renew = client.store.renew(name, &self.token, self.ttl);
+            if client.call(self.timeout, renew).await? != Ownership::Held {
+                fence = None;
+            }
         }
         if fence.is_none() {
             self.key.turn.lock().record_refusal(number);
@@ -214,12 +208,10 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
         Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
         Ok(_) => {}
         // The reply may never come, so release now. If a grant arrives later, release again.
-        Err(Elapsed) => drop(
-            shared
-                .client
-                .thread
-                .spawn(release_late_grant(task, Arc::clone(&acquire))),
-        ),
+        Err(Elapsed) => {
+            let late_release = release_late_grant(task, Arc::clone(&acquire));
+            shared.client.thread.spawn(late_release);
+        }
     }
     release.record_failure();
     Err(no_reply())
@@ -227,10 +219,7 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
 
 async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
     if let Ok(Ok(Some(_))) = task.await {
-        let release = acquire.begin_release();
-        acquire
-            .shared
-            .releases
-            .give_up(acquire.ttl, LateRequest::None, release.sender());
+        let send = acquire.begin_release().sender();
+        acquire.shared.releases.give_up(acquire.ttl, LateRequest::None, send);
     }
 }

@@ -1,7 +1,6 @@
 //! Calls the methods of a [`LockStore`], and turns its errors, hangs and panics into results.
 
 use std::any::Any;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -64,10 +64,8 @@ impl Release {
     fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
         if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
             let (acquires, now) = (self.key.acquires.load(Ordering::Acquire), background.clock.now());
-            self.key
-                .turn
-                .lock()
-                .record_release(acquires, background.latency.get(), now);
+            let latency = background.latency.get();
+            self.key.turn.lock().record_release(acquires, latency, now);
             self.key.waiters.notify();
         }
         match &reply {
@@ -101,9 +99,8 @@ impl Shared {
                 Err(_) => true,
             };
             if has_failed {
-                self.client
-                    .call(REPLY_TIMEOUT, self.client.store.release(&key.name, &release.token))
-                    .await?;
+                let request = self.client.store.release(&key.name, &release.token);
+                self.client.call(REPLY_TIMEOUT, request).await?;
                 key.confirm_release(&release.token);
             }
         }

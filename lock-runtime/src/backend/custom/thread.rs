@@ -3,7 +3,6 @@
 //! On the caller's task, a future that is no longer polled would hold on to the store's connection.
 //! On the manager's background thread, a blocking store would stall the timeouts and lease timers.
 
-use std::future::Future;
 use std::io;
 
 use tokio::runtime::Handle;
