@@ -8,7 +8,7 @@
 pub mod conformance;
 mod error;
 
-use std::future::{Future, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -94,20 +94,15 @@ pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl L
     let (token, _) = subject.take_over(&timer, SHORT_TTL).await?;
     second.release_held(&timer, &token).await?;
     let reply = second.renew(key, &new_token(), LONG_TTL).await?;
-    ensure(
-        reply != Ownership::Held,
-        "`renew` returned `Held` for a token that never held the lock",
-    )
+    let message = "`renew` returned `Held` for a token that never held the lock";
+    ensure(reply != Ownership::Held, message)
 }
 
 pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
-    expect(
-        first.renew(key, &token, SHORT_TTL).await?,
-        Ownership::Held,
-        "`renew` by the holder",
-    )?;
+    let reply = first.renew(key, &token, SHORT_TTL).await?;
+    expect(reply, Ownership::Held, "`renew` by the holder")?;
     let taken = subject.take_over(key, SHORT_TTL).await;
     let (token, _) =
         taken.map_err(|reason| format!("after `renew` with a shorter ttl, which `hold_at_least` needs, {reason}"))?;

@@ -27,25 +27,18 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
     let Some(record) = request("inspect", async { if_supported(second.0.inspect(key).await) }).await? else {
         return Ok(());
     };
-    ensure(
-        record.is_none(),
-        "`inspect` found a holder for a key that was never locked",
-    )?;
+    let message = "`inspect` found a holder for a key that was never locked";
+    ensure(record.is_none(), message)?;
     let inspect = || request("inspect", second.0.inspect(key));
 
     let sent = Instant::now();
     let (token, _) = first.acquire(key, LONG_TTL).await?;
     let record = inspect().await?.ok_or("`inspect` returned `None` for a held lock")?;
-    ensure(
-        record.token == token,
-        "`inspect` did not return the holder's token unchanged",
-    )?;
-    let error = record.remaining.abs_diff(LONG_TTL);
-    let message = format!(
-        "`inspect` reported {:?} left of a new lock with a ttl of {LONG_TTL:?}",
-        record.remaining
-    );
-    ensure(error <= sent.elapsed() + MAX_LATENESS, &message)?;
+    let message = "`inspect` did not return the holder's token unchanged";
+    ensure(record.token == token, message)?;
+    let remaining = record.remaining;
+    let message = format!("`inspect` reported {remaining:?} left of a new lock with a ttl of {LONG_TTL:?}");
+    ensure(remaining.abs_diff(LONG_TTL) <= sent.elapsed() + MAX_LATENESS, &message)?;
     // Release from the other client, as `force_release` does.
     second.release_held(key, &record.token).await?;
     ensure(inspect().await?.is_none(), "`inspect` found a holder after the release")?;
@@ -90,11 +83,8 @@ pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl L
         let (client, key) = (subject.client(round / 2), format!("{}-{suffix}", subject.key));
         let (token, fence) = client.acquire(&key, LONG_TTL).await?;
         if let Some(earlier) = last.replace(fence) {
-            ensure_larger(
-                earlier,
-                fence,
-                "an earlier grant, although `orders_fences_across_keys` is true",
-            )?;
+            let after = "an earlier grant, although `orders_fences_across_keys` is true";
+            ensure_larger(earlier, fence, after)?;
         }
         client.release_held(&key, &token).await?;
     }

@@ -32,13 +32,10 @@ pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -
     let (token, fence) = first.acquire(key, LONG_TTL).await?;
     let repeated = first.try_acquire(key, &token, LONG_TTL).await?;
     let repeated = repeated.ok_or("`try_acquire` refused the token that holds the lock; it must succeed again")?;
-    ensure(
-        repeated >= fence,
-        "a repeated `try_acquire` returned a smaller fencing token",
-    )?;
-    second
-        .ensure_refused(key, "a repeated `try_acquire` freed the lock")
-        .await?;
+    let message = "a repeated `try_acquire` returned a smaller fencing token";
+    ensure(repeated >= fence, message)?;
+    let message = "a repeated `try_acquire` freed the lock";
+    second.ensure_refused(key, message).await?;
     first.release_held(key, &token).await?;
     let token = new_token();
     let next = second.try_acquire(key, &token, LONG_TTL).await?;
@@ -64,10 +61,8 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
         })?;
         subject.second.release_held(&key, &other).await?;
         let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
-        ensure(
-            fence.is_some(),
-            &format!("a token that holds another key was refused {name}"),
-        )?;
+        let message = format!("a token that holds another key was refused {name}");
+        ensure(fence.is_some(), &message)?;
         held.push((key, token));
     }
     for (key, token) in &held {
@@ -82,11 +77,8 @@ pub(super) async fn release_frees_the_lock(subject: &Subject<impl LockStore>) ->
     expect(unknown, Ownership::Missing, "`release` of a key that was never locked")?;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
     first.release_held(key, &token).await?;
-    expect(
-        first.release(key, &token).await?,
-        Ownership::Missing,
-        "a repeated `release`",
-    )?;
+    let reply = first.release(key, &token).await?;
+    expect(reply, Ownership::Missing, "a repeated `release`")?;
     let (token, _) = second.acquire(key, LONG_TTL).await?;
     second.release_held(key, &token).await
 }
@@ -98,9 +90,8 @@ pub(super) async fn release_checks_the_token(subject: &Subject<impl LockStore>) 
     let (token, _) = second.acquire(key, LONG_TTL).await?;
     for (client, other) in [(first, former), (second, new_token())] {
         let reply = client.release(key, &other).await?;
-        first
-            .ensure_refused(key, "`release` with another token freed the lock")
-            .await?;
+        let message = "`release` with another token freed the lock";
+        first.ensure_refused(key, message).await?;
         expect(reply, Ownership::Taken, "`release` with another token")?;
     }
     second.release_held(key, &token).await
@@ -116,11 +107,8 @@ pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) ->
     }
     // Renew twice in a row: some databases report no change if an update writes the same value.
     for _ in 0..2 {
-        expect(
-            second.renew(key, &token, LONG_TTL).await?,
-            Ownership::Held,
-            "`renew` by the holder",
-        )?;
+        let reply = second.renew(key, &token, LONG_TTL).await?;
+        expect(reply, Ownership::Held, "`renew` by the holder")?;
     }
     second.release_held(key, &token).await
 }
@@ -169,9 +157,6 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
 /// Checks that connecting a second client has not removed the lock that `token` holds.
 pub(super) async fn a_lock_survives_a_new_client(subject: &Subject<impl LockStore>, token: &str) -> Verdict {
     let reply = subject.first.release(&subject.key, token).await?;
-    expect(
-        reply,
-        Ownership::Held,
-        "after another client had connected, `release` by the holder",
-    )
+    let call = "after another client had connected, `release` by the holder";
+    expect(reply, Ownership::Held, call)
 }

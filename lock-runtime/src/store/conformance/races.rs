@@ -13,7 +13,7 @@ use crate::store::{LockStore, Ownership};
 /// How long each rule keeps trying.
 const DURATION: Duration = Duration::from_secs(3);
 const MAX_ROUNDS: usize = 100;
-const RACERS: u32 = 4;
+const RACERS: usize = 4;
 
 #[derive(Clone, Copy)]
 enum Late {
@@ -61,11 +61,8 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
             sleep(Duration::from_millis(5)).await;
             let message = "a request of the former holder ended the next holder's lock; check the token and write in one atomic step";
             first.ensure_refused(key, message).await?;
-            expect(
-                second.release(key, &token).await?,
-                Ownership::Held,
-                "`release` by the next holder",
-            )?;
+            let reply = second.release(key, &token).await?;
+            expect(reply, Ownership::Held, "`release` by the next holder")?;
         }
     }
     Ok(())
@@ -87,10 +84,8 @@ pub(super) async fn fencing_tokens_follow_the_order_of_holders(subject: &Subject
         }
         Verdict::Ok(())
     };
-    try_join_all((0..RACERS as usize).map(contend)).await?;
+    try_join_all((0..RACERS).map(contend)).await?;
     let is_granted = last.lock().is_some();
-    ensure(
-        is_granted,
-        "all concurrent calls of `try_acquire` were refused a free lock",
-    )
+    let message = "all concurrent calls of `try_acquire` were refused a free lock";
+    ensure(is_granted, message)
 }

@@ -1,6 +1,5 @@
 //! The store under test, and the steps that several rules share.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,11 +111,8 @@ impl<S: LockStore> Client<S> {
 
     /// Releases the lock, and fails unless `token` held it.
     pub(super) async fn release_held(&self, key: &str, token: &str) -> Verdict {
-        expect(
-            self.release(key, token).await?,
-            Ownership::Held,
-            "`release` by the holder",
-        )
+        let reply = self.release(key, token).await?;
+        expect(reply, Ownership::Held, "`release` by the holder")
     }
 
     /// Fails with `message` if a new token gets the lock.
