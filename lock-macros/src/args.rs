@@ -83,6 +83,11 @@ impl Args {
     pub(crate) fn has(&self, name: &str) -> bool {
         self.written.iter().any(|written| written == name)
     }
+
+    /// Returns the `on_conflict` policy, or the default if the option is missing or invalid.
+    pub(crate) fn policy(&self) -> Policy {
+        self.on_conflict.as_ref().map_or(Policy::Fail, |given| given.value)
+    }
 }
 
 /// Parses all options. An invalid option adds an error, and parsing continues with the next one.
@@ -109,11 +114,8 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Args {
 
 fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::Result<()> {
     let name = option_name(input)?;
-    let known = OPTIONS.iter().any(|option| name == option);
-    if !known {
-        errors.at(name.span(), unknown_option(&name.to_string()));
-        skip_to_comma(input);
-        return Ok(());
+    if !OPTIONS.iter().any(|option| name == option) {
+        return Err(syn::Error::new(name.span(), unknown_option(&name.to_string())));
     }
     let repeated = args.has(&name.to_string());
     if repeated {
@@ -165,33 +167,30 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     }
     let equals: Token![=] = input.parse()?;
     if input.is_empty() || input.peek(Token![,]) {
-        return Err(syn::Error::new(
-            equals.span,
-            format!("expected a value after `{name} =`"),
-        ));
+        let message = format!("expected a value after `{name} =`");
+        return Err(syn::Error::new(equals.span, message));
     }
     if input.peek(Token![>]) || input.peek(Token![=]) {
         return Err(input.error(format!("expected a single `=`: write `{name} = ...`")));
     }
+    let hint = |example: &str| {
+        if name == "key" {
+            format!("; a template needs quotes, `key = {example}`")
+        } else {
+            String::new()
+        }
+    };
     // Try a `[..]` value on a fork (a copy) of `input` first. If parsing failed on `input` itself,
     // syn would report the unparsed tokens in the brackets as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {
-        let hint = if name == "key" {
-            "; a template needs quotes, `key = [\"order:<id>\"]`"
-        } else {
-            ""
-        };
+        let hint = hint("[\"order:<id>\"]");
         return Err(syn::Error::new(error.span(), format!("{error}{hint}")));
     }
     let value: Expr = input.parse()?;
     if !input.is_empty() && !input.peek(Token![,]) {
-        let hint = if name == "key" {
-            "; a template needs quotes, `key = \"order:<id>\"`"
-        } else {
-            ""
-        };
+        let hint = hint("\"order:<id>\"");
         return Err(input.error(format!("expected a comma after the value of `{name}`{hint}")));
     }
     Ok(Value::Expr(option_value::look_through(value)))

@@ -5,9 +5,11 @@
 use crate::item::{Body, Form};
 use crate::params::{Param, ParamKind};
 use crate::patterns::bindings;
+use crate::tokens::replace_content;
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use quote::quote;
 use syn::parse::Parser;
-use syn::{GenericArgument, Pat, PathArguments, ReturnType, Signature, Type, TypeParamBound};
+use syn::{GenericArgument, Pat, Path, PathArguments, ReturnType, Signature, Type, TypeParamBound};
 
 /// The method body that `#[async_trait]` generates: `Box::pin(async move { statements })`.
 pub(crate) struct BoxedBlock {
@@ -24,18 +26,13 @@ pub(crate) struct BoxedBlock {
 impl BoxedBlock {
     /// Rebuilds the method body with new statements: `Box::pin(async move { wrapped })`.
     pub(crate) fn with_statements(&self, wrapped: TokenStream) -> TokenStream {
-        let mut async_block = self.async_move.clone();
-        async_block.extend([TokenTree::Group(replace_content(&self.block, wrapped))]);
-        let mut tokens = self.box_pin.clone();
-        tokens.extend([TokenTree::Group(replace_content(&self.argument, async_block))]);
-        tokens
+        let Self {
+            box_pin, async_move, ..
+        } = self;
+        let block = replace_content(&self.block, wrapped);
+        let argument = replace_content(&self.argument, quote!(#async_move #block));
+        quote!(#box_pin #argument)
     }
-}
-
-pub(crate) fn replace_content(group: &Group, content: TokenStream) -> Group {
-    let mut replaced = Group::new(group.delimiter(), content);
-    replaced.set_span(group.span());
-    replaced
 }
 
 /// Returns true if `#[async_trait]` has rewritten the function.
@@ -55,11 +52,7 @@ pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Par
     let output = boxed_output(sig)?;
     let (box_pin, argument) = split_last_group(statements, Delimiter::Parenthesis)?;
     let (async_move, block) = split_last_group(argument.stream(), Delimiter::Brace)?;
-    if !async_move
-        .clone()
-        .into_iter()
-        .any(|tree| matches!(tree, TokenTree::Ident(ident) if ident == "async"))
-    {
+    if !async_move.clone().into_iter().any(|tree| is_keyword(&tree, "async")) {
         return None;
     }
     let statements = take_patterns(block.stream(), params);
@@ -82,32 +75,26 @@ pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Par
 /// For a parameter `(a, b): T`, the removed statement is
 /// `let (a, b) = { let __arg1 = __arg1; __arg1 };`.
 fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
-    let mut rest: Vec<TokenTree> = Vec::new();
-    let mut statement: Vec<TokenTree> = Vec::new();
-    for tree in statements {
-        let is_end = matches!(&tree, TokenTree::Punct(punct) if punct.as_char() == ';');
-        statement.push(tree);
-        if is_end && take_pattern(&statement, params).is_some() {
-            statement.clear();
-        } else if is_end {
-            rest.append(&mut statement);
+    let trees: Vec<TokenTree> = statements.into_iter().collect();
+    let is_end = |tree: &TokenTree| matches!(tree, TokenTree::Punct(punct) if punct.as_char() == ';');
+    let mut rest = TokenStream::new();
+    for statement in trees.split_inclusive(is_end) {
+        if take_pattern(statement, params).is_none() {
+            rest.extend(statement.iter().cloned());
         }
     }
-    rest.append(&mut statement);
-    rest.into_iter().collect()
+    rest
 }
 
 /// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a
 /// parameter.
 fn take_pattern(statement: &[TokenTree], params: &mut [Param]) -> Option<()> {
-    let start = statement
-        .iter()
-        .position(|tree| matches!(tree, TokenTree::Ident(ident) if ident == "let"))?;
+    let start = statement.iter().position(|tree| is_keyword(tree, "let"))?;
     let [
         pat @ ..,
         TokenTree::Punct(equals),
         TokenTree::Group(value),
-        TokenTree::Punct(_),
+        TokenTree::Punct(end),
     ] = &statement[start + 1..]
     else {
         return None;
@@ -122,7 +109,7 @@ fn take_pattern(statement: &[TokenTree], params: &mut [Param]) -> Option<()> {
     else {
         return None;
     };
-    if equals.as_char() != '=' || hidden != tail {
+    if equals.as_char() != '=' || end.as_char() != ';' || hidden != tail {
         return None;
     }
     let pat = Pat::parse_single.parse2(pat.iter().cloned().collect()).ok()?;
@@ -135,6 +122,10 @@ fn take_pattern(statement: &[TokenTree], params: &mut [Param]) -> Option<()> {
         pat: Box::new(pat),
     };
     Some(())
+}
+
+fn is_keyword(tree: &TokenTree, keyword: &str) -> bool {
+    matches!(tree, TokenTree::Ident(ident) if ident == keyword)
 }
 
 fn split_last_group(tokens: TokenStream, delimiter: Delimiter) -> Option<(TokenStream, Group)> {
@@ -158,10 +149,7 @@ fn boxed_output(sig: &Signature) -> Option<Type> {
         let TypeParamBound::Trait(bound) = bound else {
             return None;
         };
-        let PathArguments::AngleBracketed(arguments) = &bound.path.segments.last()?.arguments else {
-            return None;
-        };
-        arguments.args.iter().find_map(|argument| match argument {
+        generic_arguments(&bound.path)?.find_map(|argument| match argument {
             GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(assoc.ty.clone()),
             _ => None,
         })
@@ -171,11 +159,15 @@ fn boxed_output(sig: &Signature) -> Option<Type> {
 /// Returns the first type argument of `ty`: the `T` in `path::Name<T>`.
 fn type_argument(ty: &Type) -> Option<&Type> {
     let Type::Path(path) = ty else { return None };
-    let PathArguments::AngleBracketed(arguments) = &path.path.segments.last()?.arguments else {
-        return None;
-    };
-    arguments.args.iter().find_map(|argument| match argument {
+    generic_arguments(&path.path)?.find_map(|argument| match argument {
         GenericArgument::Type(ty) => Some(ty),
         _ => None,
     })
+}
+
+fn generic_arguments(path: &Path) -> Option<impl Iterator<Item = &GenericArgument>> {
+    match &path.segments.last()?.arguments {
+        PathArguments::AngleBracketed(arguments) => Some(arguments.args.iter()),
+        _ => None,
+    }
 }

@@ -38,6 +38,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         (Some(_), None) => queue_check::former_paths(&args, errors),
         _ => Vec::new(),
     };
+    let policy = args.policy();
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
     let item = item?;
@@ -47,7 +48,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     Some(Plan {
         krate: args.krate.map(|given| given.value),
         options: LockOptions {
-            policy: args.on_conflict.map_or(Policy::Fail, |given| given.value),
+            policy,
             ttl: args.ttl.map(|given| given.value),
             wait: args.wait.map(|given| given.value),
             backoff: args.backoff.map(|given| given.value),
@@ -99,27 +100,20 @@ fn check_ttl(args: &Args, errors: &mut Errors) {
     if let Some((at, ttl)) = constant(args.ttl.as_ref())
         && ttl < MIN_TTL
     {
+        let ttl = display(ttl);
         let shortest = display(MIN_TTL);
-        errors.over(
-            at,
-            format!(
-                "a `ttl` of {} is too short to renew the lease in time: write at least \"{shortest}\"",
-                display(ttl)
-            ),
-        );
+        let message =
+            format!("a `ttl` of {ttl} is too short to renew the lease in time: write at least \"{shortest}\"");
+        errors.over(at, message);
     }
 }
 
 /// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal.
 /// Without a `ttl` option, this is checked at run time.
 fn check_renew(args: &Args, errors: &mut Errors) {
-    if let (
-        Some((_, ttl)),
-        Some(Given {
-            at,
-            value: Renew::Every(Time::Constant(every)),
-        }),
-    ) = (constant(args.ttl.as_ref()), &args.renew)
+    if let Some((_, ttl)) = constant(args.ttl.as_ref())
+        && let Some(Given { at, value }) = &args.renew
+        && let Renew::Every(Time::Constant(every)) = value
         && *every > ttl / 2
     {
         let half = display(ttl / 2);
@@ -135,10 +129,9 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
         && max_hold < ttl
     {
         let ttl = display(ttl);
-        errors.over(
-            at,
-            format!("`max_hold` must not be shorter than `ttl`: write at least `max_hold = \"{ttl}\"`, or lower `ttl`"),
-        );
+        let message =
+            format!("`max_hold` must not be shorter than `ttl`: write at least `max_hold = \"{ttl}\"`, or lower `ttl`");
+        errors.over(at, message);
     }
 }
 
@@ -150,7 +143,6 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
         None if args.has("on_conflict") => return,
         None => "\"fail\"".to_owned(),
     };
-    let policy = args.on_conflict.as_ref().map_or(Policy::Fail, |given| given.value);
     for name in &args.written {
         let (of, never, needed) = match name.to_string().as_str() {
             "wait" | "backoff" => (Policy::Retry, "never waits", "retry"),
@@ -158,7 +150,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
             "delay" | "attempts" | "formerly" => (Policy::Queue, "never enqueues a job", "queue"),
             _ => continue,
         };
-        if policy != of {
+        if args.policy() != of {
             errors.at(
                 name.span(),
                 format!(
@@ -256,10 +248,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     let is_used = |option: &str| match option {
         "key" => args.keys.len() > 1,
         "keys" => args.key_list.is_some(),
-        "on_conflict" => args
-            .on_conflict
-            .as_ref()
-            .is_some_and(|given| given.value == Policy::Queue),
+        "on_conflict" => args.policy() == Policy::Queue,
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
         // `permits = 1` is the default (one holder), so it can be combined with any option.
         "permits" => args
@@ -308,10 +297,8 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
             KeyOption::Expression(expr) => Some(Key::Expression(expr)),
             KeyOption::Template(literal) if !templates.insert(literal.value()) => {
                 let template = literal.value();
-                errors.over(
-                    literal,
-                    format!("`{template}` names the same lock twice: write it once"),
-                );
+                let message = format!("`{template}` names the same lock twice: write it once");
+                errors.over(literal, message);
                 None
             }
             KeyOption::Template(literal) => check_template(&literal, item, used, errors),
@@ -328,22 +315,21 @@ fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors:
         errors.over(literal, "a key cannot have a literal suffix: remove the suffix");
         return None;
     }
-    match template::parse(&literal.value()) {
+    let parts = match template::parse(&literal.value()) {
+        Ok(parts) => parts,
         Err(problems) => {
             for problem in problems {
                 errors.over(literal, problem);
             }
-            None
+            return None;
         }
-        Ok(parts) => {
-            let item = item?;
-            for mistaken in placeholder_expr::mistaken_placeholders(&parts, item, used) {
-                errors.over(literal, mistaken);
-            }
-            let parts = placeholder_expr::resolve(parts, literal, item, errors)?;
-            Some(Key::Template(literal.clone(), parts))
-        }
+    };
+    let item = item?;
+    for mistaken in placeholder_expr::mistaken_placeholders(&parts, item, used) {
+        errors.over(literal, mistaken);
     }
+    let parts = placeholder_expr::resolve(parts, literal, item, errors)?;
+    Some(Key::Template(literal.clone(), parts))
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use crate::error::Errors;
 use crate::item::Item;
 use crate::params::{Passing, plain};
 use crate::plan::Compensation;
+use crate::tokens::replace_content;
 use crate::variables;
-use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
+use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident};
 use syn::Expr;
 use syn::spanned::Spanned;
@@ -66,11 +67,7 @@ fn rename_self(tokens: TokenStream, this: &Ident) -> TokenStream {
                 this.set_span(ident.span().resolved_at(this.span()));
                 TokenTree::Ident(this)
             }
-            TokenTree::Group(group) => {
-                let mut renamed = Group::new(group.delimiter(), rename_self(group.stream(), this));
-                renamed.set_span(group.span());
-                TokenTree::Group(renamed)
-            }
+            TokenTree::Group(group) => replace_content(&group, rename_self(group.stream(), this)).into(),
             other => other,
         })
         .collect()

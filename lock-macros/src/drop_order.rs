@@ -27,7 +27,7 @@ pub(crate) fn rename_parameters(item: &Item) -> Signature {
     for (arg, param) in sig.inputs.into_pairs().zip(&item.params) {
         let (arg, comma) = arg.into_tuple();
         let comma = comma.unwrap_or_default();
-        let push = |inputs: &mut Punctuated<FnArg, _>, arg| {
+        let mut push = |arg| {
             inputs.push_value(arg);
             inputs.push_punct(comma);
         };
@@ -40,15 +40,15 @@ pub(crate) fn rename_parameters(item: &Item) -> Signature {
                     let mut written = typed;
                     written.attrs.push(parse_quote!(#[cfg(doc)]));
                     renamed.attrs.push(parse_quote!(#[cfg(not(doc))]));
-                    push(&mut inputs, FnArg::Typed(written));
+                    push(FnArg::Typed(written));
                 }
-                push(&mut inputs, FnArg::Typed(renamed));
+                push(FnArg::Typed(renamed));
             }
             (FnArg::Typed(mut typed), ParamKind::Complete { pat, .. }) => {
                 typed.pat.clone_from(pat);
-                push(&mut inputs, FnArg::Typed(typed));
+                push(FnArg::Typed(typed));
             }
-            (arg, _) => push(&mut inputs, arg),
+            (arg, _) => push(arg),
         }
     }
     sig.inputs = inputs;
@@ -78,13 +78,8 @@ fn is_lint_level(attr: &Attribute) -> bool {
 /// Returns true if `attr` is certainly not a macro, such as `#[inline]` or `#[rustfmt::skip]`. Any
 /// other attribute may be a macro that reads the signature.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
-    const INERT: [&str; 15] = [
+    const INERT: [&str; 10] = [
         "doc",
-        "allow",
-        "warn",
-        "deny",
-        "forbid",
-        "expect",
         "cfg",
         "must_use",
         "deprecated",
@@ -100,7 +95,7 @@ pub(crate) fn is_inert(attr: &Attribute) -> bool {
         Some(first) if path.segments.len() > 1 => {
             first.ident == "clippy" || first.ident == "rustfmt" || first.ident == "rustdoc"
         }
-        _ => INERT.iter().any(|name| path.is_ident(name)),
+        _ => is_lint_level(attr) || INERT.iter().any(|name| path.is_ident(name)),
     }
 }
 

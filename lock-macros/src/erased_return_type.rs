@@ -2,7 +2,7 @@
 
 use crate::item::Item;
 use syn::visit_mut::{self, VisitMut};
-use syn::{Token, Type, TypeInfer};
+use syn::{Type, parse_quote_spanned};
 
 /// Returns the declared return type, if any. Each `impl Trait` is replaced by `_`, because
 /// `impl Trait` is not allowed inside a body.
@@ -17,10 +17,7 @@ struct Erase;
 impl VisitMut for Erase {
     fn visit_type_mut(&mut self, ty: &mut Type) {
         if let Type::ImplTrait(opaque) = ty {
-            *ty = Type::Infer(TypeInfer {
-                attrs: Vec::new(),
-                underscore_token: Token![_](opaque.impl_token.span),
-            });
+            *ty = parse_quote_spanned!(opaque.impl_token.span=> _);
         }
         visit_mut::visit_type_mut(self, ty);
     }

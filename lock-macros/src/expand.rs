@@ -5,45 +5,26 @@
 //! All generated names have the span `Span::mixed_site()`, so that they cannot conflict with the
 //! user's names. All paths are absolute, so that they work even if the user shadows a name.
 
-use crate::async_trait::replace_content;
 use crate::item::{Form, Item};
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_through};
-use crate::params::{Param, plain};
+use crate::params::plain;
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
-use crate::tokens::{Private, constant, located, mixed, mixed_site};
+use crate::tokens::{Private, constant, group, located, mixed, mixed_site, replace_content};
 use crate::{drop_order, erased_return_type, queue_expand};
-use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
+use proc_macro2::{Delimiter, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use syn::{Expr, UnOp};
 
 /// Generates the annotated function with the locking code around its statements.
-///
-/// Input:
-///
-/// ```text
-/// #attrs #vis async fn ship(id: u64) -> Ret { statements }
-/// ```
-///
-/// Output:
-///
-/// ```text
-/// #attrs #vis async fn ship(id: u64) -> Ret { wrapped statements }
-/// ```
 pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
-    let Item {
-        attrs,
-        vis,
-        braces,
-        body,
-        ..
-    } = item;
+    let Item { attrs, vis, .. } = item;
     let sig = drop_order::rename_parameters(item);
     let wrapped = wrap(plan, item);
-    let content = match &body.form {
+    let content = match &item.body.form {
         Form::AsyncFn => wrapped,
         Form::AsyncTrait(boxed) => boxed.with_statements(wrapped),
     };
-    let block = replace_content(braces, content);
+    let block = replace_content(&item.braces, content);
     quote! { #(#attrs)* #vis #sig #block }
 }
 
@@ -71,23 +52,16 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         return wrap_in_steps(plan, item);
     }
     let private = Private::of(plan);
-    let call = mixed("__call");
     let new_call = new_call(&private, plan, item);
-    let set_manager = set_manager(&private, plan, &call);
-    let set_keys = set_keys(&private, plan, &call);
-    let set_durations = set_durations(&private, plan, &call);
-    let set_permits = set_permits(&private, plan, item, &call);
+    let set_up = set_up(&private, plan, item);
     let future = body_future(&private, item);
     quote_spanned! {mixed_site()=>
-        let mut #call = #new_call;
-        #set_manager
-        #set_keys
-        #set_durations
-        #set_permits
+        let mut __call = #new_call;
+        #set_up
         // `return` is needed: before edition 2024, the temporaries of a tail expression are dropped
         // after the locals, so the body would outlive the lock.
         return #private::Complete {
-            call: &mut #call,
+            call: &mut __call,
             body: ::core::pin::pin!(::core::option::Option::Some(#future)),
         }
         .await;
@@ -127,67 +101,56 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
     let items = queue.map(|queue| queue_expand::items(&private, queue, item));
     let options = call_options(&private, plan, item);
     let returns = returns(&private, plan, item);
-    let function = queue.map(|_| queue_expand::function_argument());
-    let call = mixed("__call");
-    let ended = mixed("__ended");
-    let body = mixed("__body");
-    let kept = mixed("__kept");
-    let output = mixed("__output");
+    let function = queue.map(|_| quote_spanned!(mixed_site()=> , &__DISTRIBUTED_LOCK_FUNCTION));
 
     let destructure = drop_order::destructure_parameters(item);
     let compensation = plan.compensation.as_ref();
     let compensation_with_clones = compensation.filter(|compensation| !compensation.kept.is_empty());
-    let declare_kept = compensation_with_clones.map(|_| quote_spanned!(mixed_site()=> let #kept;));
+    let declare_kept = compensation_with_clones.map(|_| quote_spanned!(mixed_site()=> let __kept;));
     let keep = compensation_with_clones.map(|compensation| {
         let clones = compensation.kept.iter().map(|(name, _)| {
-            let span = name.span().resolved_at(Span::mixed_site());
+            let span = name.span().resolved_at(mixed_site());
             quote_spanned!(span=> ::core::clone::Clone::clone(&#name))
         });
-        quote_spanned!(mixed_site()=> #kept = (#(#clones,)*);)
+        quote_spanned!(mixed_site()=> __kept = (#(#clones,)*);)
     });
-    let set_manager = set_manager(&private, plan, &call);
-    let set_keys = set_keys(&private, plan, &call);
-    let set_durations = set_durations(&private, plan, &call);
-    let set_permits = set_permits(&private, plan, item, &call);
+    let set_up = set_up(&private, plan, item);
     let future = body_future(&private, item);
     let end = match compensation {
-        None => quote_spanned!(mixed_site()=> #call_type::end(&mut #call, #ended).await),
-        Some(compensation) => end_or_compensate(compensation, item, [&call_type, &call, &ended, &kept]),
+        None => quote_spanned!(mixed_site()=> #call_type::end(&mut __call, __ended).await),
+        Some(compensation) => end_or_compensate(compensation, item, &call_type),
     };
     let run = match queue {
         None => {
             let run = match &plan.once {
-                None => quote_spanned!(mixed_site()=> #call_type::run(&mut #call, #body)),
-                Some(once) => run_once(&private, once, item, [&call, &body]),
+                None => quote_spanned!(mixed_site()=> #call_type::run(&mut __call, __body)),
+                Some(once) => run_once(&private, once, item),
             };
             let fingerprint = hash_fingerprint(&private, plan);
             quote_spanned! {mixed_site()=>
                 #fingerprint
-                let #body = ::core::pin::pin!(#future);
-                #ended = #run.await;
+                let __body = ::core::pin::pin!(#future);
+                __ended = #run.await;
             }
         }
-        Some(queue) => queue_expand::enter(&private, queue, &future, [&call, &ended, &body]),
+        Some(queue) => queue_expand::enter(&private, queue, &future),
     };
     quote_spanned! {mixed_site()=>
         #items
-        let mut #call = #call_type::new(#options, #returns #function);
-        let #ended;
+        let mut __call = #call_type::new(#options, #returns #function);
+        let __ended;
         #declare_kept
         {
             #destructure
             #keep
-            #set_manager
-            #set_keys
-            #set_durations
-            #set_permits
+            #set_up
             #run
         }
         // Do not make this a tail expression: before edition 2024, its temporaries would be dropped
         // after the locals that they borrow.
-        let #output = #end;
+        let __output = #end;
         #[allow(clippy::let_and_return, clippy::needless_return)]
-        return #output;
+        return __output;
     }
 }
 
@@ -196,11 +159,9 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
 /// ```text
 /// Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl, .. }, __body)
 /// ```
-fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
+fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
-    // Use the return type's span, so that the compiler points there if the type cannot be cached.
-    let span = item.body.output.as_ref().map_or_else(mixed_site, located);
-    let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
+    let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
     // The `once` and `fingerprint` expressions may use parameters, which have moved into the body
     // by this point. So earlier generated statements store their values in `__once` and
     // `__fingerprint`.
@@ -221,7 +182,7 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [
             fingerprint: ::core::option::Option::#fingerprint,
         }
     };
-    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #result_codec, #once, #body))
+    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut __call, #result_codec, #once, __body))
 }
 
 /// Generates the statement that hashes the value of the `fingerprint` option, such as
@@ -261,8 +222,7 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
     let captures = drop_order::capture_parameters(item);
     // Use the span of the function's braces, so that the compiler reports a missing return value
     // there. This also makes tail-expression temporaries drop according to the user's edition.
-    let mut block = Group::new(Delimiter::Brace, item.body.statements.clone());
-    block.set_span(item.braces.span());
+    let block = group(Delimiter::Brace, item.braces.span(), item.body.statements.clone());
     quote_spanned! {mixed_site()=>
         async move {
             #declare_type
@@ -287,62 +247,58 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
 ///     }
 /// }
 /// ```
-fn end_or_compensate(
-    compensation: &Compensation,
-    item: &Item,
-    [call_type, call, ended, kept]: [&TokenStream; 4],
-) -> TokenStream {
-    let Compensation {
-        call: compensate,
-        span,
-        kept: names,
-        reason: reason_name,
-    } = compensation;
-    let output = mixed("__output");
-    let reason = mixed("__reason");
+fn end_or_compensate(compensation: &Compensation, item: &Item, call_type: &TokenStream) -> TokenStream {
     let ty = erased_return_type::erased(item);
-    let take = (!names.is_empty()).then(|| {
-        let names = names.iter().map(|(_, name)| name);
+    let take = (!compensation.kept.is_empty()).then(|| {
+        let names = compensation.kept.iter().map(|(_, name)| name);
         quote_spanned! {mixed_site()=>
             #[allow(clippy::shadow_unrelated)]
-            let (#(#names,)*) = #kept;
+            let (#(#names,)*) = __kept;
         }
     });
-    let (lost, bind) = match reason_name {
+    let (lost, bind) = match &compensation.reason {
         Some(reason_name) => (
-            quote!(#reason),
+            mixed("__reason"),
             quote_spanned! {mixed_site()=>
                 #[allow(clippy::shadow_unrelated)]
-                let #reason_name = #reason;
+                let #reason_name = __reason;
             },
         ),
         None => (quote!(_), TokenStream::new()),
     };
-    let run = quote_spanned!(span.resolved_at(Span::mixed_site())=> .await);
+    let compensate = &compensation.call;
+    let run = quote_spanned!(compensation.span.resolved_at(mixed_site())=> .await);
     quote_spanned! {mixed_site()=>
-        match #call_type::end_or_lost(&mut #call, #ended).await {
-            ::core::result::Result::Ok(#output) => #output,
+        match #call_type::end_or_lost(&mut __call, __ended).await {
+            ::core::result::Result::Ok(__output) => __output,
             ::core::result::Result::Err(#lost) => {
                 #take
                 #bind
                 #[allow(clippy::let_and_return)]
-                let #output: #ty = #compensate #run;
-                #output
+                let __output: #ty = #compensate #run;
+                __output
             }
         }
     }
 }
 
+/// Generates the statements that evaluate the manager, the keys and the options in each call.
+fn set_up(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
+    let manager = set_manager(private, plan);
+    let keys = set_keys(private, plan);
+    let durations = set_durations(private, plan);
+    let permits = set_permits(private, plan, item);
+    quote!(#manager #keys #durations #permits)
+}
+
 /// Generates `Call::manager(&mut __call, &(manager));` if the `manager` option is given.
-fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option<TokenStream> {
-    plan.manager.as_ref().map(|manager| {
-        let span = located(manager);
-        let private = private.at(span);
-        let call_type = call_path(&private, plan);
-        let set = quote_spanned!(span=> #call_type::manager);
-        let manager = quote_spanned!(span=> &(#manager));
-        quote_spanned!(mixed_site()=> #set(&mut #call, #manager);)
-    })
+fn set_manager(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
+    let manager = plan.manager.as_ref()?;
+    let span = located(manager);
+    let call_type = call_path(&private.at(span), plan);
+    let set = quote_spanned!(span=> #call_type::manager);
+    let manager = quote_spanned!(span=> &(#manager));
+    Some(quote_spanned!(mixed_site()=> #set(&mut __call, #manager);))
 }
 
 /// Generates the expression that creates the `Call`, such as
@@ -357,7 +313,7 @@ fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
         return quote_spanned!(mixed_site()=> #private::Call::new(#options, #returns));
     }
     let ty = erased_return_type::erased(item);
-    let span = item.body.output.as_ref().map_or_else(mixed_site, located);
+    let span = output_span(item);
     let constructor = match plan.options.policy {
         Policy::Skip => quote_spanned!(span=> #private::call_or_skip::<#ty>),
         Policy::Fail | Policy::Retry | Policy::Queue => quote_spanned!(span=> #private::call::<#ty>),
@@ -365,10 +321,16 @@ fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     quote_spanned!(mixed_site()=> #constructor(#options))
 }
 
+/// Returns the span of the return type. The compiler points there if the type does not suit the
+/// options, for example if it cannot be cached.
+fn output_span(item: &Item) -> Span {
+    item.body.output.as_ref().map_or_else(mixed_site, located)
+}
+
 /// Returns the path of the type that manages a call: `queue::JobCall` with `on_conflict = "queue"`,
 /// otherwise `Call`.
 fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
-    let span = private.span();
+    let span = private.span;
     match plan.queue {
         None => quote_spanned!(span=> #private::Call),
         Some(_) => quote_spanned!(span=> #private::queue::JobCall),
@@ -384,8 +346,7 @@ fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
 /// ```
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
-    // If `on_conflict` needs a different return type, the compiler reports that at this span.
-    let span = item.body.output.as_ref().map_or_else(mixed_site, located);
+    let span = output_span(item);
     if let Some(convert) = &plan.error {
         let convert_span = located(convert);
         let at_convert = private.at(convert_span);
@@ -408,13 +369,13 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
 
 /// Generates the statements that build all lock keys. `Call::next_key(&mut __call);` separates one
 /// key from the next.
-fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
+fn set_keys(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
         if position > 0 {
-            tokens.extend(quote_spanned!(mixed_site()=> #private::Call::next_key(&mut #call);));
+            tokens.extend(quote_spanned!(mixed_site()=> #private::Call::next_key(&mut __call);));
         }
-        tokens.extend(set_key(private, key, call));
+        tokens.extend(set_key(private, key));
     }
     tokens
 }
@@ -425,15 +386,15 @@ fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStre
 /// Call::part(&mut __call, "order:", &id);
 /// Call::text(&mut __call, ":items");
 /// ```
-fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream {
+fn set_key(private: &Private<'_>, key: &Key) -> TokenStream {
     let (span, parts) = match key {
         Key::Expression(expr) => {
             let span = located(expr);
             let private = private.at(span);
             let key = quote_spanned!(span=> #private::key(#expr));
-            return quote_spanned!(mixed_site()=> #private::Call::key(&mut #call, #key););
+            return quote_spanned!(mixed_site()=> #private::Call::key(&mut __call, #key););
         }
-        Key::List(expr) => return set_key_list(private, expr, call),
+        Key::List(expr) => return set_key_list(private, expr),
         Key::Template(template, parts) => (located(template), parts),
     };
     let private_at_key = private.at(span);
@@ -445,13 +406,13 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
             KeyPart::Value(value) => {
                 let part = quote_spanned!(span=> #private_at_key::Call::part);
                 let value = quote_spanned!(span=> &#value);
-                tokens.extend(quote_spanned!(mixed_site()=> #part(&mut #call, #text, #value);));
+                tokens.extend(quote_spanned!(mixed_site()=> #part(&mut __call, #text, #value);));
                 text.clear();
             }
         }
     }
     if !text.is_empty() || tokens.is_empty() {
-        tokens.extend(quote_spanned!(mixed_site()=> #private::Call::text(&mut #call, #text);));
+        tokens.extend(quote_spanned!(mixed_site()=> #private::Call::text(&mut __call, #text);));
     }
     tokens
 }
@@ -461,7 +422,7 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
 ///
 /// A variable or a field is borrowed, so that the body can still use it. Any other expression is
 /// passed by value, because it may be an iterator.
-fn set_key_list(private: &Private<'_>, expr: &Expr, call: &TokenStream) -> TokenStream {
+fn set_key_list(private: &Private<'_>, expr: &Expr) -> TokenStream {
     let span = located(expr);
     let private = private.at(span);
     let list = if is_place(expr) {
@@ -469,7 +430,7 @@ fn set_key_list(private: &Private<'_>, expr: &Expr, call: &TokenStream) -> Token
     } else {
         quote_spanned!(span=> #private::keys(#expr))
     };
-    quote_spanned!(mixed_site()=> #private::Call::keys(&mut #call, #list);)
+    quote_spanned!(mixed_site()=> #private::Call::keys(&mut __call, #list);)
 }
 
 /// Returns true if `expr` names an existing value, such as `ids`, `self.ids`, `lists[0]` or `*ids`.
@@ -489,7 +450,7 @@ fn is_place(expr: &Expr) -> bool {
 /// let __permits: u32 = settings.exports;
 /// Call::permits(&mut __call, __permits);
 /// ```
-fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item, call: &TokenStream) -> Option<TokenStream> {
+fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item) -> Option<TokenStream> {
     let expr = match plan.options.permits.as_ref()? {
         Permits::Expression(expr) if !is_constant(expr, item) => expr,
         Permits::Expression(_) | Permits::Number(_) => return None,
@@ -497,7 +458,7 @@ fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item, call: &TokenStre
     let ty = quote_spanned!(located(expr)=> ::core::primitive::u32);
     Some(quote_spanned! {mixed_site()=>
         let __permits: #ty = #expr;
-        #private::Call::permits(&mut #call, __permits);
+        #private::Call::permits(&mut __call, __permits);
     })
 }
 
@@ -508,10 +469,7 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
     let Expr::Path(path) = expr else {
         return false;
     };
-    let mut parameters = item.params.iter().flat_map(Param::bindings);
-    path.path
-        .get_ident()
-        .is_none_or(|name| !parameters.any(|parameter| plain(parameter) == plain(name)))
+    path.path.get_ident().is_none_or(|name| !item.binds(&plain(name)))
 }
 
 /// Generates two statements for each duration that is given as an expression:
@@ -523,7 +481,7 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
 ///
 /// For the `once` option, only the `let` is generated: its variable is passed to `Call::run_once`
 /// instead of `Call::set`.
-fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
+fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {
         Some(Wait::AtMost(time)) => Some(time),
@@ -533,42 +491,32 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
         Some(Renew::Every(time)) => Some(time),
         Some(Renew::Never) | None => None,
     };
-    let lock_durations = [
+    let durations = [
         ("ttl", options.ttl.as_ref()),
         ("wait", wait),
         ("renew_every", renew),
         ("max_hold", options.max_hold.as_ref()),
         ("hold_at_least", options.hold_at_least.as_ref()),
+        ("delay", plan.queue.as_ref().map(|queue| &queue.delay)),
+        ("once", plan.once.as_ref().map(|once| &once.ttl)),
     ];
-    let delay = plan.queue.as_ref().map(|queue| ("delay", Some(&queue.delay)));
-    let once = plan.once.as_ref().map(|once| ("once", Some(&once.ttl)));
-    lock_durations
-        .into_iter()
-        .chain(delay)
-        .chain(once)
-        .filter_map(|(option, time)| match time {
-            Some(Time::Expression(expr)) => Some((option, expr)),
-            Some(Time::Constant(_)) | None => None,
-        })
-        .map(|(option, expr)| {
-            let value = mixed(&format!("__{option}"));
-            let setter = mixed(option);
-            let set = match option {
-                "once" => TokenStream::new(),
-                "delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::delay(&mut #call, #value);),
-                _ => {
-                    quote_spanned!(mixed_site()=> #private::Call::set(&mut #call, #private::CallOptions::#setter, #value);)
-                }
-            };
-            // The type annotation makes the compiler report a type mismatch at the user's
-            // expression.
-            let ty = quote_spanned!(located(expr)=> ::core::time::Duration);
-            quote_spanned! {mixed_site()=>
-                let #value: #ty = #expr;
-                #set
+    let mut tokens = TokenStream::new();
+    for (option, time) in durations {
+        let Some(Time::Expression(expr)) = time else { continue };
+        let value = mixed(&format!("__{option}"));
+        // The type annotation makes the compiler report a type mismatch at the user's expression.
+        let ty = quote_spanned!(located(expr)=> ::core::time::Duration);
+        let setter = mixed(option);
+        let set = match option {
+            "once" => TokenStream::new(),
+            "delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::delay(&mut __call, #value);),
+            _ => {
+                quote_spanned!(mixed_site()=> #private::Call::set(&mut __call, #private::CallOptions::#setter, #value);)
             }
-        })
-        .collect()
+        };
+        tokens.extend(quote_spanned!(mixed_site()=> let #value: #ty = #expr; #set));
+    }
+    tokens
 }
 
 /// Generates a constant with all options that are known at compile time:
@@ -593,9 +541,8 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     // Only literal durations go into the constant. `set_durations` sets the others at run time.
     let duration_setter = |name: &str, time: Option<&Time>| {
         let name = mixed(name);
-        time.and_then(Time::constant)
-            .map(constant)
-            .map(|duration| quote_spanned!(mixed_site()=> #name(#duration)))
+        let duration = constant(time?.constant()?);
+        Some(quote_spanned!(mixed_site()=> #name(#duration)))
     };
     let wait = match &options.wait {
         None => None,
@@ -611,9 +558,6 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         let (min, max) = (constant(min), constant(max));
         quote_spanned!(mixed_site()=> backoff(#min, #max))
     });
-    let on_lost = (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost()));
-    let reentrant = options.reentrant.then(|| quote!(reentrant()));
-    let shared = options.shared.then(|| quote!(shared()));
     let permits = options.permits.as_ref().and_then(|permits| {
         let permits = match permits {
             Permits::Number(number) => Literal::u32_unsuffixed(*number).into_token_stream(),
@@ -623,23 +567,20 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         };
         Some(quote_spanned!(mixed_site()=> permits(#permits)))
     });
-    let setters: TokenStream = [
+    let setters = [
         duration_setter("ttl", options.ttl.as_ref()),
         wait,
         backoff,
         renew,
         duration_setter("max_hold", options.max_hold.as_ref()),
         duration_setter("hold_at_least", options.hold_at_least.as_ref()),
-        on_lost,
-        reentrant,
-        shared,
+        (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost())),
+        options.reentrant.then(|| quote!(reentrant())),
+        options.shared.then(|| quote!(shared())),
         permits,
-    ]
-    .into_iter()
-    .flatten()
-    .map(|setter| quote_spanned!(mixed_site()=> .#setter))
-    .collect();
-    quote_spanned!(mixed_site()=> &const { #private::CallOptions::#constructor().site(#name, #path) #setters })
+    ];
+    let setters = setters.into_iter().flatten();
+    quote_spanned!(mixed_site()=> &const { #private::CallOptions::#constructor().site(#name, #path) #(.#setters)* })
 }
 
 /// Generates the function's full path, such as `concat!(module_path!(), "::", "ship")`.

@@ -8,7 +8,7 @@ use crate::param_attributes;
 use crate::params::{self, Param};
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use syn::parse::{ParseStream, Parser};
-use syn::{Attribute, ReturnType, Signature, Type, Visibility};
+use syn::{Attribute, Ident, ReturnType, Signature, Type, Visibility};
 
 pub(crate) struct Item {
     pub(crate) attrs: Vec<Attribute>,
@@ -18,6 +18,18 @@ pub(crate) struct Item {
     /// The braces around the function's body. The generated body reuses their span.
     pub(crate) braces: Group,
     pub(crate) body: Body,
+}
+
+impl Item {
+    /// Returns the names that the parameters bind, including `self`.
+    pub(crate) fn bindings(&self) -> impl Iterator<Item = &Ident> {
+        self.params.iter().flat_map(Param::bindings)
+    }
+
+    /// Returns true if a parameter binds `name`, which is written without `r#`.
+    pub(crate) fn binds(&self, name: &str) -> bool {
+        self.bindings().any(|binding| params::plain(binding) == name)
+    }
 }
 
 /// The user's statements, and the function's return type.
@@ -38,19 +50,13 @@ pub(crate) enum Form {
 /// Parses the function. If it cannot be locked, adds the reason to `errors` and returns `None`.
 pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     let tokens = without_group(tokens);
-    let head = match head.parse2(tokens.clone()) {
+    let (mut attrs, vis, mut sig, rest) = match head.parse2(tokens.clone()) {
         Ok(head) => head,
         Err(error) => {
             errors.push(wrong_item(tokens).unwrap_or(error));
             return None;
         }
     };
-    let Head {
-        mut attrs,
-        vis,
-        mut sig,
-        rest,
-    } = head;
     let body = body_group(rest);
     let asynchronous = sig.asyncness.is_some() || async_trait::is_rewritten(&sig);
     check_signature(&sig, asynchronous, body.is_some(), errors);
@@ -94,20 +100,10 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     })
 }
 
-struct Head {
-    attrs: Vec<Attribute>,
-    vis: Visibility,
-    sig: Signature,
-    rest: TokenStream,
-}
-
-fn head(input: ParseStream<'_>) -> syn::Result<Head> {
-    Ok(Head {
-        attrs: input.call(Attribute::parse_outer)?,
-        vis: input.parse()?,
-        sig: input.parse()?,
-        rest: input.parse()?,
-    })
+/// Parses a function up to the end of its signature. The last element is the remaining tokens.
+pub(crate) fn head(input: ParseStream<'_>) -> syn::Result<(Vec<Attribute>, Visibility, Signature, TokenStream)> {
+    let attrs = input.call(Attribute::parse_outer)?;
+    Ok((attrs, input.parse()?, input.parse()?, input.parse()?))
 }
 
 fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: &mut Errors) {
@@ -196,17 +192,15 @@ fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
         Ok(item_keyword(rest))
     };
     let (kind, span) = keyword.parse2(tokens).ok()??;
-    let hint = match kind.as_str() {
+    let hint = match kind {
         "an impl block" | "a trait" => ": write the attribute on each `async fn` in it that needs the lock",
         _ => ": write it on the `async fn` that needs the lock",
     };
-    Some(syn::Error::new(
-        span,
-        format!("`#[distributed_lock]` works on functions, and this is {kind}{hint}"),
-    ))
+    let message = format!("`#[distributed_lock]` works on functions, and this is {kind}{hint}");
+    Some(syn::Error::new(span, message))
 }
 
-fn item_keyword(rest: TokenStream) -> Option<(String, Span)> {
+fn item_keyword(rest: TokenStream) -> Option<(&'static str, Span)> {
     for tree in rest {
         let TokenTree::Ident(ident) = &tree else { return None };
         let kind = match ident.to_string().as_str() {
@@ -225,7 +219,7 @@ fn item_keyword(rest: TokenStream) -> Option<(String, Span)> {
             "fn" | "async" => return None,
             _ => "not a function",
         };
-        return Some((kind.to_owned(), tree.span()));
+        return Some((kind, tree.span()));
     }
     None
 }

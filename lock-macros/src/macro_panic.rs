@@ -6,15 +6,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Runs `expand`. If it panics, returns an error together with the item as it was written.
 pub(crate) fn guarded(item: TokenStream, expand: impl FnOnce(TokenStream) -> TokenStream) -> TokenStream {
-    let untouched = item.clone();
-    match catch_unwind(AssertUnwindSafe(|| expand(item))) {
+    match catch_unwind(AssertUnwindSafe(|| expand(item.clone()))) {
         Ok(tokens) => tokens,
         Err(panic) => {
             let text = panic
                 .downcast_ref::<String>()
                 .map(String::as_str)
                 .or_else(|| panic.downcast_ref::<&str>().copied());
-            bug(text.unwrap_or("no message"), &untouched)
+            bug(text.unwrap_or("no message"), &item)
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::suggest::{list, suggest};
 use proc_macro2::TokenStream;
 use quote::ToTokens;
 use std::time::Duration;
-use syn::{Expr, ExprUnary, Ident, Lit, LitStr, Path, UnOp};
+use syn::{Expr, ExprLit, ExprUnary, Ident, Lit, LitStr, Path, UnOp};
 
 /// One key in the `key` option: a template, or an expression.
 pub(crate) enum Key {
@@ -256,10 +256,9 @@ fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32,
 
 pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> {
     let text = |expr: &Expr| match expr {
-        Expr::Lit(literal) => match &literal.lit {
-            Lit::Str(text) => Some(text.clone()),
-            _ => None,
-        },
+        Expr::Lit(ExprLit {
+            lit: Lit::Str(text), ..
+        }) => Some(text.clone()),
         _ => None,
     };
     let texts = match value {
@@ -345,14 +344,13 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
 }
 
 pub(crate) fn path(name: &Ident, value: &Value) -> Result<Path, String> {
-    let example = format!(
-        "`{name}` needs a module path: write the path to the `lock_runtime` crate, for example `{name} = ::my_locks`"
-    );
     match value {
         Value::Expr(Expr::Path(path)) if path.qself.is_none() && is_plain(&path.path) => Ok(path.path.clone()),
         _ => match value.string() {
             Some(text) => Err(format!("the path must not be quoted: write `{name} = {text}`")),
-            None => Err(example),
+            None => Err(format!(
+                "`{name}` needs a module path: write the path to the `lock_runtime` crate, for example `{name} = ::my_locks`"
+            )),
         },
     }
 }

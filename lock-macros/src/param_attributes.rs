@@ -2,15 +2,15 @@
 //! parameters, so the macro always removes them from the signature, even when it reports an error.
 
 use crate::error::Errors;
+use crate::item::{head, without_group};
 use crate::plan::Missing;
 use proc_macro2::TokenStream;
-use quote::ToTokens;
+use quote::{ToTokens, quote};
 use syn::meta::ParseNestedMeta;
-use syn::parse::{ParseStream, Parser};
+use syn::parse::Parser;
 use syn::spanned::Spanned;
-use syn::{Attribute, ExprPath, FnArg, LitStr, Signature, Visibility};
+use syn::{Attribute, FnArg, LitStr, Signature};
 
-#[derive(Default)]
 pub(crate) struct QueueAttributes {
     pub(crate) state: Vec<Attribute>,
     pub(crate) serde: Vec<Attribute>,
@@ -23,18 +23,11 @@ pub(crate) struct Serde {
 }
 
 /// Removes `#[state]` and `#[serde(..)]` from the attributes of a parameter, and returns them.
-pub(crate) fn take(attrs: &mut Vec<Attribute>) -> QueueAttributes {
-    let mut queue_attrs = QueueAttributes::default();
-    for attr in std::mem::take(attrs) {
-        if attr.path().is_ident("state") {
-            queue_attrs.state.push(attr);
-        } else if attr.path().is_ident("serde") {
-            queue_attrs.serde.push(attr);
-        } else {
-            attrs.push(attr);
-        }
+fn take(attrs: &mut Vec<Attribute>) -> QueueAttributes {
+    QueueAttributes {
+        state: attrs.extract_if(.., |attr| attr.path().is_ident("state")).collect(),
+        serde: attrs.extract_if(.., |attr| attr.path().is_ident("serde")).collect(),
     }
-    queue_attrs
 }
 
 /// Removes `#[state]` and `#[serde(..)]` from a signature, and returns them in parameter order.
@@ -50,29 +43,14 @@ pub(crate) fn take_all(sig: &mut Signature) -> Vec<QueueAttributes> {
 
 /// Returns the item without `#[state]` and `#[serde(..)]` on its parameters.
 pub(crate) fn without(item: TokenStream) -> TokenStream {
-    let head = |input: ParseStream<'_>| {
-        let attrs = input.call(Attribute::parse_outer)?;
-        let vis: Visibility = input.parse()?;
-        let sig: Signature = input.parse()?;
-        let rest: TokenStream = input.parse()?;
-        Ok((attrs, vis, sig, rest))
-    };
-    let Ok((attrs, vis, mut sig, rest)) = head.parse2(crate::item::without_group(item.clone())) else {
+    let Ok((attrs, vis, mut sig, rest)) = head.parse2(without_group(item.clone())) else {
         return item;
     };
-    let queue_attrs = take_all(&mut sig);
-    if queue_attrs
-        .iter()
-        .all(|queue_attrs| queue_attrs.state.is_empty() && queue_attrs.serde.is_empty())
-    {
+    let is_empty = |taken: &QueueAttributes| taken.state.is_empty() && taken.serde.is_empty();
+    if take_all(&mut sig).iter().all(is_empty) {
         return item;
     }
-    let mut tokens = TokenStream::new();
-    attrs.iter().for_each(|attr| attr.to_tokens(&mut tokens));
-    vis.to_tokens(&mut tokens);
-    sig.to_tokens(&mut tokens);
-    rest.to_tokens(&mut tokens);
-    tokens
+    quote!(#(#attrs)* #vis #sig #rest)
 }
 
 const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; other serde attributes belong on the definition of the parameter's type";
@@ -82,10 +60,8 @@ pub(crate) fn serde(attrs: &[Attribute], errors: &mut Errors) -> Serde {
     let mut serde = Serde::default();
     for attr in attrs {
         if attr.meta.require_list().is_err() {
-            errors.over(
-                attr,
-                format!("`#[serde]` on a parameter needs an option in parentheses: {SUPPORTED}"),
-            );
+            let message = format!("`#[serde]` on a parameter needs an option in parentheses: {SUPPORTED}");
+            errors.over(attr, message);
         } else if let Err(error) = attr.parse_nested_meta(|meta| parse_serde_option(&meta, &mut serde)) {
             errors.push(error);
         }
@@ -97,14 +73,9 @@ fn parse_serde_option(meta: &ParseNestedMeta<'_>, serde: &mut Serde) -> syn::Res
     if meta.path.is_ident("default") {
         let default = if meta.input.peek(syn::Token![=]) {
             let text: LitStr = meta.value()?.parse()?;
-            let path = text.parse::<ExprPath>().map_err(|_| {
-                let message = format!(
-                    "`{}` is not the path of a function: write `#[serde(default = \"path\")]`",
-                    text.value()
-                );
-                syn::Error::new(text.span(), message)
-            })?;
-            Missing::Path(path)
+            let path = text.value();
+            let message = format!("`{path}` is not the path of a function: write `#[serde(default = \"path\")]`");
+            Missing::Path(text.parse().map_err(|_| syn::Error::new(text.span(), message))?)
         } else {
             Missing::Default(meta.path.span())
         };

@@ -1,6 +1,7 @@
 //! Analyses the parameters: the names that they bind, and the patterns that must be changed in the
 //! signature.
 
+use crate::borrowed_types::ungrouped;
 use crate::param_attributes::QueueAttributes;
 use crate::{drop_order, patterns, variables};
 use proc_macro2::Span;
@@ -100,7 +101,7 @@ pub(crate) fn parse(sig: &Signature, queue_attrs: Vec<QueueAttributes>, attrs: &
 
 /// Analyses one parameter. `used` lists the names that appear in the attributes of other macros.
 fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ident], has_other_macros: bool) -> Param {
-    match arg {
+    let (attrs, kind) = match arg {
         FnArg::Receiver(receiver) => {
             let passing = match &receiver.kind {
                 ReceiverKind::Reference(_, _, None) => Passing::Shared,
@@ -109,11 +110,7 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
                 _ => Passing::Owned,
             };
             let this = Ident::new("self", receiver.self_token.span);
-            Param {
-                attrs: receiver.attrs.clone(),
-                queue_attrs,
-                kind: ParamKind::Receiver { this, passing },
-            }
+            (receiver.attrs.clone(), ParamKind::Receiver { this, passing })
         }
         FnArg::Typed(typed) => {
             let hidden = || format_ident!("__arg{position}", span = Span::mixed_site());
@@ -125,12 +122,13 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
                 Pat::Wild(_) => ParamKind::Unnamed { hidden: hidden() },
                 pat => pattern(pat, passing(&typed.ty), hidden(), used, has_other_macros),
             };
-            Param {
-                attrs: typed.attrs.clone(),
-                queue_attrs,
-                kind,
-            }
+            (typed.attrs.clone(), kind)
         }
+    };
+    Param {
+        attrs,
+        queue_attrs,
+        kind,
     }
 }
 
@@ -164,11 +162,9 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
 }
 
 fn passing(ty: &Type) -> Passing {
-    match ty {
+    match ungrouped(ty) {
         Type::Reference(reference) if reference.mutability.is_some() => Passing::Exclusive,
         Type::Reference(_) => Passing::Shared,
-        Type::Group(group) => passing(&group.elem),
-        Type::Paren(paren) => passing(&paren.elem),
         _ => Passing::Owned,
     }
 }

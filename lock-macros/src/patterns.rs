@@ -3,7 +3,7 @@
 use crate::params;
 use proc_macro2::Span;
 use quote::format_ident;
-use syn::{Ident, Pat, PatIdent, PatParen, token};
+use syn::{Ident, Pat, parse_quote_spanned};
 
 pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     let mut names = Vec::new();
@@ -66,12 +66,9 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
         Pat::Tuple(pat) => pat.elems.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)),
         Pat::TupleStruct(pat) => pat.elems.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)),
         Pat::Slice(pat) => pat.elems.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)),
-        Pat::Struct(pat) => {
-            pat.rest.is_none()
-                && pat
-                    .fields
-                    .iter_mut()
-                    .all(|field| name_wildcards(&mut field.pat, prefix, hidden))
+        Pat::Struct(pat) if pat.rest.is_none() => {
+            let mut fields = pat.fields.iter_mut();
+            fields.all(|field| name_wildcards(&mut field.pat, prefix, hidden))
         }
         // Return false if an alternative of `a | b` contains `_`. Rust requires all alternatives to
         // bind the same names, and the generated name would appear in only one.
@@ -86,16 +83,5 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
 /// Returns the pattern `(name)`. The parentheses keep `#[tracing::instrument]` from recording this
 /// generated parameter as a span field.
 pub(crate) fn in_parentheses(name: &Ident) -> Pat {
-    let name = PatIdent {
-        attrs: Vec::new(),
-        by_ref: None,
-        mutability: None,
-        ident: name.clone(),
-        subpat: None,
-    };
-    Pat::Paren(PatParen {
-        attrs: Vec::new(),
-        paren_token: token::Paren(Span::mixed_site()),
-        pat: Box::new(Pat::Ident(name)),
-    })
+    parse_quote_spanned!(Span::mixed_site()=> (#name))
 }

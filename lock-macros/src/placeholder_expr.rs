@@ -2,7 +2,7 @@
 
 use crate::error::Errors;
 use crate::item::Item;
-use crate::params::{self, Param};
+use crate::params;
 use crate::plan::KeyPart;
 use crate::suggest::suggest;
 use crate::template::{self, Access, Part, Placeholder};
@@ -18,7 +18,7 @@ pub(crate) fn resolve(parts: Vec<Part>, literal: &LitStr, item: &Item, errors: &
     for part in parts {
         match part {
             Part::Literal(text) => resolved.push(KeyPart::Literal(text)),
-            Part::Placeholder(placeholder) => match value(&placeholder, literal.span(), &item.params) {
+            Part::Placeholder(placeholder) => match value(&placeholder, literal.span(), item) {
                 Ok(tokens) => resolved.push(KeyPart::Value(tokens)),
                 Err(message) => {
                     errors.over(literal, message);
@@ -30,12 +30,8 @@ pub(crate) fn resolve(parts: Vec<Part>, literal: &LitStr, item: &Item, errors: &
     complete.then_some(resolved)
 }
 
-fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<TokenStream, String> {
-    let bindings = || params.iter().flat_map(Param::bindings);
-    let root = bindings()
-        .find(|binding| params::plain(binding) == placeholder.root)
-        .ok_or_else(|| unknown(placeholder, bindings()))?;
-    let root = at_literal(root, span, bindings());
+fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStream, String> {
+    let root = parameter(&placeholder.root, span, item).ok_or_else(|| unknown(placeholder, item))?;
     let accesses = placeholder.accesses.iter().map(|access| match access {
         Access::Field(name) => {
             let name = identifier(name, span);
@@ -51,26 +47,22 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
             quote_spanned!(span=> .#name())
         }
     });
-    let accesses: TokenStream = accesses.collect();
-    Ok(quote!(#root #accesses))
+    Ok(quote!(#root #(#accesses)*))
 }
 
-/// Returns the parameter's name, with a span that points errors at the template literal.
+/// Returns the parameter called `name`, with a span that points errors at the template literal.
 ///
 /// The name keeps the parameter's hygiene, so that a template in a `macro_rules!` macro can use a
 /// parameter from the macro's caller. If two parameters have this name, it takes the literal's
 /// hygiene instead.
-fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
-    let same_name_count = bindings
-        .filter(|other| params::plain(other) == params::plain(binding))
-        .count();
-    let mut name = binding.clone();
-    name.set_span(if same_name_count > 1 {
-        literal
-    } else {
-        literal.resolved_at(binding.span())
+fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
+    let mut matches = item.bindings().filter(|binding| params::plain(binding) == name);
+    let mut binding = matches.next()?.clone();
+    binding.set_span(match matches.next() {
+        Some(_) => literal,
+        None => literal.resolved_at(binding.span()),
     });
-    name
+    Some(binding)
 }
 
 /// Reports each string in the `keys` expression that contains a placeholder for a parameter. `keys`
@@ -95,11 +87,8 @@ pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Er
 
 /// Returns the text of the first placeholder in `text` that names a parameter.
 fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
-    let bindings = || item.params.iter().flat_map(Param::bindings);
     template::parse(text).ok()?.into_iter().find_map(|part| match part {
-        Part::Placeholder(Placeholder { root, text, .. }) => {
-            bindings().any(|binding| params::plain(binding) == root).then_some(text)
-        }
+        Part::Placeholder(Placeholder { root, text, .. }) => item.binds(&root).then_some(text),
         Part::Literal(_) => None,
     })
 }
@@ -121,17 +110,12 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         })
         .collect();
     let is_mistake = |written: &Placeholder| {
-        let is_parameter = item
-            .params
-            .iter()
-            .flat_map(Param::bindings)
-            .any(|binding| params::plain(binding) == written.root);
         // A key without a real placeholder is the same for all calls, so there `{id}` is a mistake,
         // not a hash tag.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);
-        is_parameter && !is_hash_tag && !roots.contains(&written.root.as_str())
+        item.binds(&written.root) && !is_hash_tag && !roots.contains(&written.root.as_str())
     };
     let texts = parts.iter().filter_map(|part| match part {
         Part::Literal(text) => Some(text.as_str()),
@@ -179,26 +163,21 @@ fn identifier(name: &str, span: Span) -> Ident {
     }
 }
 
-fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ident>) -> String {
+fn unknown(placeholder: &Placeholder, item: &Item) -> String {
     let Placeholder { root, text, .. } = placeholder;
     // Do not suggest names that begin with `__`: other macros generated them.
-    let names: Vec<String> = bindings
-        .map(params::plain)
-        .filter(|name| !name.starts_with("__"))
-        .collect();
-    let names = || names.iter().map(String::as_str);
+    let names = item.bindings().map(params::plain);
+    let names: Vec<String> = names.filter(|name| !name.starts_with("__")).collect();
     if root == "self" {
         return format!(
             "`<{text}>` names `self`, but the function is not a method: use one of its parameters in the placeholder"
         );
     }
-    if names().next().is_none() {
+    if names.is_empty() {
         return format!(
             "`<{text}>` must name a parameter, but the function has none: add the parameter, or write `<<` and `>>` for literal angle brackets"
         );
     }
-    format!(
-        "`<{text}>` names no parameter{}",
-        suggest(root, "function has", names()),
-    )
+    let suggestion = suggest(root, "function has", names.iter().map(String::as_str));
+    format!("`<{text}>` names no parameter{suggestion}")
 }

@@ -91,6 +91,15 @@ pub(crate) enum Argument {
     Stored(Box<Stored>),
 }
 
+impl Argument {
+    pub(crate) fn stored(&self) -> Option<&Stored> {
+        match self {
+            Argument::State(_) => None,
+            Argument::Stored(stored) => Some(stored),
+        }
+    }
+}
+
 /// A parameter whose value is stored in the job.
 pub(crate) struct Stored {
     pub(crate) name: Ident,

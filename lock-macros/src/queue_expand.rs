@@ -6,8 +6,8 @@ use crate::item::Item;
 use crate::params::plain;
 use crate::plan::{Argument, Missing, QueuePlan, Stored};
 use crate::queue_check::DELAY;
-use crate::tokens::{Private, constant, located, mixed, mixed_site};
-use proc_macro2::{Delimiter, Group, Literal, TokenStream};
+use crate::tokens::{Private, constant, group, located, mixed, mixed_site};
+use proc_macro2::{Delimiter, Literal, TokenStream};
 use quote::{format_ident, quote_spanned};
 
 /// Generates the items that register the function for workers:
@@ -25,27 +25,22 @@ use quote::{format_ident, quote_spanned};
 /// those of another function. The trait bound on a parameter's type appears only in its `const`, so
 /// a wrong type causes one compile error, not several.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
-    let function = function();
-    let run = run_name();
-    let parameters = queue
-        .arguments
-        .iter()
-        .enumerate()
-        .map(|(position, argument)| match argument {
+    let parameters = queue.arguments.iter().enumerate().map(|(position, argument)| {
+        let constant = parameter(position);
+        match argument {
             Argument::State(ty) => {
-                let constant = parameter(position);
                 let span = located(ty);
                 let private = private.at(span);
                 let state = quote_spanned!(span=> #private::queue::state::<#ty>());
                 quote_spanned!(mixed_site()=> const #constant: #private::queue::State<#ty> = #state;)
             }
             Argument::Stored(stored) => {
-                let constant = parameter(position);
                 let ty = &stored.ty;
                 let value = stored_parameter(private, stored);
                 quote_spanned!(mixed_site()=> const #constant: #private::queue::Parameter<#ty> = #value;)
             }
-        });
+        }
+    });
     let parameter_names = (0..queue.arguments.len()).map(parameter);
     let formerly = former_paths(queue);
     let path = function_path(item);
@@ -54,15 +49,15 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
     let run_function = run_function(private, queue, item);
     quote_spanned! {mixed_site()=>
         #(#parameters)*
-        static #function: #private::queue::Function = #private::queue::Function::new(
+        static __DISTRIBUTED_LOCK_FUNCTION: #private::queue::Function = #private::queue::Function::new(
             #path,
             #delay,
             #attempts,
             &[#(&#parameter_names),*],
-            #run,
+            distributed_lock_run,
         )#formerly;
         #run_function
-        #private::queue::submit! { #private::queue::Registered::new(&#function) }
+        #private::queue::submit! { #private::queue::Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
     }
 }
 
@@ -78,18 +73,13 @@ fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
 
 /// Output: `parameter::<String>("note").aliases(&["memo"]).default(<String as Default>::default)`
 fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
-    let Stored {
-        name,
-        ty,
-        aliases,
-        default,
-    } = stored;
-    let name = plain(name);
+    let Stored { ty, aliases, .. } = stored;
+    let name = plain(&stored.name);
     let span = located(ty);
     let at_type = private.at(span);
     let parameter = quote_spanned!(span=> #at_type::queue::parameter::<#ty>(#name));
     let aliases = (!aliases.is_empty()).then(|| quote_spanned!(mixed_site()=> .aliases(&[#(#aliases),*])));
-    let default = default.as_ref().map(|default| {
+    let default = stored.default.as_ref().map(|default| {
         let value = match default {
             Missing::Default(span) => {
                 let span = span.resolved_at(mixed_site());
@@ -127,26 +117,22 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// free function has the same name, the worker calls the wrong function and reports an error at run
 /// time.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
-    let run = run_name();
-    let job_run = mixed("__job_run");
-    let reason = mixed("__reason");
-    let output = mixed("__output");
     let arguments: Vec<TokenStream> = (0..queue.arguments.len())
         .map(|position| mixed(&format!("__arg{position}")))
         .collect();
     let reads = queue.arguments.iter().zip(&arguments).enumerate().map(|(position, (argument, name))| {
         let constant = parameter(position);
         let read = match argument {
-            Argument::State(_) => quote_spanned!(mixed_site()=> State::read(&#constant, &#job_run)),
+            Argument::State(_) => quote_spanned!(mixed_site()=> State::read(&#constant, &__job_run)),
             Argument::Stored(_) => {
-                quote_spanned!(mixed_site()=> Parameter::read(&#constant, #private::queue::JobRun::arguments(&#job_run)))
+                quote_spanned!(mixed_site()=> Parameter::read(&#constant, #private::queue::JobRun::arguments(&__job_run)))
             }
         };
         quote_spanned! {mixed_site()=>
             let #name = match #private::queue::#read {
                 ::core::result::Result::Ok(#name) => #name,
-                ::core::result::Result::Err(#reason) => {
-                    #private::queue::JobRun::unreadable(&#job_run, #reason);
+                ::core::result::Result::Err(__reason) => {
+                    #private::queue::JobRun::unreadable(&__job_run, __reason);
                     return;
                 }
             };
@@ -163,13 +149,12 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     let at_name = private.at(name_span);
     let statements = quote_spanned! {mixed_site()=>
         #(#reads)*
-        let #output = #private::queue::JobRun::within(&#job_run, #call).await;
-        #private::queue::JobRun::ended(&#job_run, (&&&&#private::queue::Shown(&#output)).result());
+        let __output = #private::queue::JobRun::within(&__job_run, #call).await;
+        #private::queue::JobRun::ended(&__job_run, (&&&&#private::queue::Shown(&__output)).result());
     };
     // Give the block the span of the function's name, so that a "future is not `Send`" error points
     // there.
-    let mut block = Group::new(Delimiter::Brace, statements);
-    block.set_span(name_span);
+    let block = group(Delimiter::Brace, name_span, statements);
     let running = quote_spanned!(name_span=> #at_name::queue::run_by_worker(async move #block));
     quote_spanned! {mixed_site()=>
         macro_rules! #function_macro {
@@ -177,7 +162,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
                 #function
             };
         }
-        fn #run(#job_run: #private::queue::JobRun) -> #private::queue::Running {
+        fn distributed_lock_run(__job_run: #private::queue::JobRun) -> #private::queue::Running {
             #[allow(unused_imports)]
             use #private::queue::{ShownByDebug as _, ShownByDisplay as _, ShownByType as _, ShownOtherwise as _};
             #running
@@ -204,53 +189,26 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 ///
 /// `let __arguments` is a separate statement, so that no reference to a parameter exists during the
 /// `await`. Otherwise the parameters would have to be `Sync`.
-pub(crate) fn enter(
-    private: &Private<'_>,
-    queue: &QueuePlan,
-    future: &TokenStream,
-    [call, ended, body]: [&TokenStream; 3],
-) -> TokenStream {
-    let over = mixed("__over");
-    let arguments = mixed("__arguments");
-    let with = queue
-        .arguments
-        .iter()
-        .enumerate()
-        .filter_map(|(position, argument)| match argument {
-            Argument::State(_) => None,
-            Argument::Stored(stored) => {
-                let (constant, name) = (parameter(position), &stored.name);
-                Some(quote_spanned!(mixed_site()=> .with(&#constant, &#name)))
-            }
-        });
+pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStream) -> TokenStream {
+    let with = queue.arguments.iter().enumerate().filter_map(|(position, argument)| {
+        let constant = parameter(position);
+        let name = &argument.stored()?.name;
+        Some(quote_spanned!(mixed_site()=> .with(&#constant, &#name)))
+    });
     quote_spanned! {mixed_site()=>
-        #ended = match #private::queue::JobCall::enter(&mut #call).await {
+        __ended = match #private::queue::JobCall::enter(&mut __call).await {
             #private::queue::Entered::Held => {
-                let #body = ::core::pin::pin!(#future);
-                #private::queue::JobCall::run(&mut #call, #body).await
+                let __body = ::core::pin::pin!(#future);
+                #private::queue::JobCall::run(&mut __call, __body).await
             }
             #private::queue::Entered::Taken => {
                 #[allow(clippy::used_underscore_binding)]
-                let #arguments = #private::queue::Arguments::new()#(#with)*;
-                #private::queue::JobCall::store(&mut #call, #arguments).await
+                let __arguments = #private::queue::Arguments::new()#(#with)*;
+                #private::queue::JobCall::store(&mut __call, __arguments).await
             }
-            #private::queue::Entered::Over(#over) => *#over,
+            #private::queue::Entered::Over(__over) => *__over,
         };
     }
-}
-
-/// Generates `, &__DISTRIBUTED_LOCK_FUNCTION`, the last argument of `JobCall::new`.
-pub(crate) fn function_argument() -> TokenStream {
-    let function = function();
-    quote_spanned!(mixed_site()=> , &#function)
-}
-
-fn function() -> TokenStream {
-    mixed("__DISTRIBUTED_LOCK_FUNCTION")
-}
-
-fn run_name() -> TokenStream {
-    mixed("distributed_lock_run")
 }
 
 fn parameter(position: usize) -> proc_macro2::Ident {

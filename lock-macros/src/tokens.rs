@@ -1,7 +1,7 @@
 //! Token and span helpers shared by all parts of the expansion.
 
 use crate::plan::Plan;
-use proc_macro2::{Span, TokenStream};
+use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 pub(crate) struct Private<'a> {
     krate: Option<&'a syn::Path>,
     /// Where the compiler reports errors about this path.
-    span: Span,
+    pub(crate) span: Span,
 }
 
 impl<'a> Private<'a> {
@@ -21,14 +21,7 @@ impl<'a> Private<'a> {
     }
 
     pub(crate) fn at(&self, span: Span) -> Private<'a> {
-        Private {
-            krate: self.krate,
-            span,
-        }
-    }
-
-    pub(crate) fn span(&self) -> Span {
-        self.span
+        Private { span, ..*self }
     }
 }
 
@@ -60,12 +53,19 @@ pub(crate) fn located(tokens: &impl ToTokens) -> Span {
     syn::spanned::Spanned::span(tokens).resolved_at(Span::mixed_site())
 }
 
+pub(crate) fn group(delimiter: Delimiter, span: Span, content: TokenStream) -> Group {
+    let mut group = Group::new(delimiter, content);
+    group.set_span(span);
+    group
+}
+
+pub(crate) fn replace_content(original: &Group, content: TokenStream) -> Group {
+    group(original.delimiter(), original.span(), content)
+}
+
 /// Output: `Duration::new(10, 0)`
 pub(crate) fn constant(duration: Duration) -> TokenStream {
-    let (secs, nanos) = (duration.as_secs(), duration.subsec_nanos());
-    let (secs, nanos) = (
-        proc_macro2::Literal::u64_unsuffixed(secs),
-        proc_macro2::Literal::u32_unsuffixed(nanos),
-    );
+    let secs = Literal::u64_unsuffixed(duration.as_secs());
+    let nanos = Literal::u32_unsuffixed(duration.subsec_nanos());
     quote_spanned!(mixed_site()=> ::core::time::Duration::new(#secs, #nanos))
 }

@@ -10,13 +10,13 @@ use crate::option_value::{Policy, Time};
 use crate::param_attributes;
 use crate::params::{Param, ParamKind, plain};
 use crate::plan::{Argument, QueuePlan, Stored};
-use proc_macro2::{TokenStream, TokenTree};
+use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use syn::ext::IdentExt;
 use syn::parse::Parser;
-use syn::{FnArg, GenericParam, Ident, LitStr, Safety, Type, TypeReference};
+use syn::{FnArg, GenericParam, Ident, LitStr, Safety, Type};
 
 pub(crate) const DELAY: Duration = Duration::from_secs(1);
 
@@ -54,17 +54,11 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
         .collect();
     check_names(&arguments, errors);
     check_states(&arguments, errors);
+    let policy_token = policy.at.clone().into_iter().next();
+    let delay = args.delay.as_ref().map(|given| given.value.clone());
     Some(QueuePlan {
-        policy_span: policy
-            .at
-            .clone()
-            .into_iter()
-            .next()
-            .map_or_else(proc_macro2::Span::call_site, |tree| tree.span()),
-        delay: args
-            .delay
-            .as_ref()
-            .map_or(Time::Constant(DELAY), |given| given.value.clone()),
+        policy_span: policy_token.map_or_else(Span::call_site, |tree| tree.span()),
+        delay: delay.unwrap_or(Time::Constant(DELAY)),
         attempts: args.attempts.as_ref().map_or(ATTEMPTS, |given| given.value),
         formerly: former_paths(args, errors),
         arguments,
@@ -92,15 +86,12 @@ fn check_is_free(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
     let advice = "a worker has no `self` to call a method on. Move the body and the attribute to a free function, pass the fields it needs as parameters, and call it from the method. Mark shared values, such as a connection pool, with `#[state]`";
     if async_trait::is_rewritten(&item.sig) {
-        errors.at(
-            name.span(),
-            format!("{QUEUE} is for free functions, but `{name}` is a method under `#[async_trait]`: {advice}"),
-        );
+        let message =
+            format!("{QUEUE} is for free functions, but `{name}` is a method under `#[async_trait]`: {advice}");
+        errors.at(name.span(), message);
     } else if let Some(receiver) = item.sig.receiver() {
-        errors.over(
-            receiver,
-            format!("{QUEUE} is for free functions, but `{name}` is a method: {advice}"),
-        );
+        let message = format!("{QUEUE} is for free functions, but `{name}` is a method: {advice}");
+        errors.over(receiver, message);
     } else if let Some(this) =
         this_type(item.sig.inputs.to_token_stream()).or_else(|| this_type(item.sig.output.to_token_stream()))
     {
@@ -138,10 +129,9 @@ fn check_is_not_generic(item: &Item, errors: &mut Errors) {
             GenericParam::Type(_) => ("type parameter", "write a concrete type"),
             GenericParam::Const(_) => ("const parameter", "write an ordinary parameter or a fixed value"),
         };
-        errors.over(
-            param,
-            format!("{QUEUE} does not allow generics, because a job cannot store the {what} of a call: {instead}"),
-        );
+        let message =
+            format!("{QUEUE} does not allow generics, because a job cannot store the {what} of a call: {instead}");
+        errors.over(param, message);
     }
 }
 
@@ -160,34 +150,27 @@ fn check_no_cfg(item: &Item, errors: &mut Errors) {
 }
 
 fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Argument> {
-    let is_state = check_state_attribute(param, errors);
-    if is_state {
-        return state(pat, ty, errors).map(|ty| Argument::State(Box::new(ty)));
+    if check_state_attribute(param, errors) {
+        let ty = state(pat, ty).map_err(|error| errors.push(error)).ok()?;
+        return Some(Argument::State(Box::new(ty)));
     }
     let serde = param_attributes::serde(&param.queue_attrs.serde, errors);
-    let owned = check_is_owned(pat, ty, errors);
+    let owned = check_is_owned(pat, ty).map_err(|error| errors.push(error));
     let ParamKind::Named { name, .. } = &param.kind else {
-        errors.over(
-            pat,
-            match &param.kind {
-                ParamKind::Unnamed { .. } => {
-                    "a job stores its arguments by name, and `_` is not a name: write for example `_unused`".to_owned()
-                }
-                _ => "a job stores its arguments by name, and a pattern is not a name: write a name, and destructure the value in \
-                      the body"
-                    .to_owned(),
-            },
-        );
+        let problem = match &param.kind {
+            ParamKind::Unnamed { .. } => "`_` is not a name: write for example `_unused`",
+            _ => "a pattern is not a name: write a name, and destructure the value in the body",
+        };
+        errors.over(pat, format!("a job stores its arguments by name, and {problem}"));
         return None;
     };
-    owned.then(|| {
-        Argument::Stored(Box::new(Stored {
-            name: name.clone(),
-            ty: ty.clone(),
-            aliases: serde.aliases,
-            default: serde.default,
-        }))
-    })
+    owned.ok()?;
+    Some(Argument::Stored(Box::new(Stored {
+        name: name.clone(),
+        ty: ty.clone(),
+        aliases: serde.aliases,
+        default: serde.default,
+    })))
 }
 
 /// Returns true if the parameter has `#[state]`. Reports an error if that attribute is written
@@ -217,114 +200,73 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
 }
 
 /// Returns the `T` in a `#[state]` parameter of type `&T`. Any other type is an error.
-fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
-    let why = "a `#[state]` value is shared between jobs";
-    let reference = match ungrouped(ty) {
-        Type::Reference(reference) => reference,
-        other => {
-            let owned = written(other);
-            errors.over(
-                ty,
-                format!("{why}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`"),
-            );
-            return None;
-        }
+fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
+    let shared = "a `#[state]` value is shared between jobs";
+    let Type::Reference(reference) = ungrouped(ty) else {
+        let owned = written(ungrouped(ty));
+        let message = format!("{shared}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`");
+        return Err(syn::Error::new_spanned(ty, message));
     };
-    let TypeReference {
-        lifetime,
-        mutability,
-        elem,
-        ..
-    } = reference;
-    if mutability.is_some() || lifetime.as_ref().is_some_and(|lifetime| lifetime.ident == "static") {
-        let elem = written(elem);
-        errors.over(
-            ty,
-            format!("{why}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{elem}`"),
-        );
-        return None;
+    let is_static = reference.lifetime.as_ref().is_some_and(|name| name.ident == "static");
+    if reference.mutability.is_some() || is_static {
+        let elem = written(&reference.elem);
+        let message =
+            format!("{shared}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{elem}`");
+        return Err(syn::Error::new_spanned(ty, message));
     }
-    match ungrouped(elem) {
-        Type::TraitObject(object) => {
-            let object = written(object);
-            errors.over(
-                ty,
-                format!("a worker looks up its state by type, and that type must be `Sized`: write `&std::sync::Arc<{object}>`"),
-            );
-            return None;
-        }
-        unsized_elem if owned(unsized_elem) != written(unsized_elem) => {
-            let owned = owned(unsized_elem);
-            errors.over(
-                ty,
-                format!(
-                    "a worker looks up its state by type, and that type must be `Sized`: write `&{owned}`, or wrap the value in your own struct"
-                ),
-            );
-            return None;
-        }
-        _ => {}
+    let elem = ungrouped(&reference.elem);
+    let (borrowed, owned) = (written(elem), owned(elem));
+    let sized = "a worker looks up its state by type, and that type must be `Sized`";
+    if let Type::TraitObject(_) = elem {
+        let message = format!("{sized}: write `&std::sync::Arc<{borrowed}>`");
+        return Err(syn::Error::new_spanned(ty, message));
     }
-    match borrowed_types::find(elem) {
-        None => Some((**elem).clone()),
-        Some(Found::Borrow(at)) => {
-            errors.over(
-                at,
-                "the worker keeps a `#[state]` value across jobs, so it cannot borrow: use a type without references or lifetime parameters",
-            );
-            None
-        }
-        Some(Found::Opaque(at)) => {
-            errors.over(at, no_opaque());
-            None
-        }
+    if owned != borrowed {
+        let message = format!("{sized}: write `&{owned}`, or wrap the value in your own struct");
+        return Err(syn::Error::new_spanned(ty, message));
     }
+    check_borrows_nothing(
+        &reference.elem,
+        "the worker keeps a `#[state]` value across jobs, so it cannot borrow: use a type without references or lifetime parameters",
+    )?;
+    Ok((*reference.elem).clone())
 }
 
-fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
+fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
     if let Type::Reference(reference) = ungrouped(ty) {
         let elem = ungrouped(&reference.elem);
         let (borrowed, owned) = (written(elem), owned(elem));
-        errors.over(
-            ty,
-            format!(
-                "{QUEUE} stores the arguments, and a reference is not valid by the time a worker runs the job: write \
-                 `{pat}: {owned}`, or, for a value that the worker has, `#[state] {pat}: &{borrowed}`"
-            ),
+        let message = format!(
+            "{QUEUE} stores the arguments, and a reference is not valid by the time a worker runs the job: write \
+             `{pat}: {owned}`, or, for a value that the worker has, `#[state] {pat}: &{borrowed}`"
         );
-        return false;
+        return Err(syn::Error::new_spanned(ty, message));
     }
-    match borrowed_types::find(ty) {
-        None => true,
-        Some(Found::Opaque(opaque)) => {
-            errors.over(opaque, no_opaque());
-            false
-        }
-        Some(Found::Borrow(at)) => {
-            errors.over(
-                at,
-                format!("{QUEUE} stores the arguments, and a borrowed value is not valid by the time a worker runs the job: write an owned type"),
-            );
-            false
-        }
-    }
+    let if_borrowed = format!(
+        "{QUEUE} stores the arguments, and a borrowed value is not valid by the time a worker runs the job: write an owned type"
+    );
+    check_borrows_nothing(ty, &if_borrowed)
 }
 
-fn no_opaque() -> String {
-    format!("with {QUEUE}, a worker cannot know the type of an `impl Trait` parameter: write a concrete type")
+/// Fails if `ty` contains a borrow, with the message `if_borrowed`, or if it contains `impl Trait`.
+fn check_borrows_nothing(ty: &Type, if_borrowed: &str) -> syn::Result<()> {
+    match borrowed_types::find(ty) {
+        None => Ok(()),
+        Some(Found::Borrow(at)) => Err(syn::Error::new_spanned(at, if_borrowed)),
+        Some(Found::Opaque(at)) => Err(syn::Error::new_spanned(
+            at,
+            format!("with {QUEUE}, a worker cannot know the type of an `impl Trait` parameter: write a concrete type"),
+        )),
+    }
 }
 
 /// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.
 /// Listing the function's current path is also an error, but the generated code checks that,
 /// because a macro does not know which module it is in.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
-    let paths = args
-        .formerly
-        .as_ref()
-        .map(|given| given.value.clone())
-        .unwrap_or_default();
+    let Some(given) = &args.formerly else { return Vec::new() };
     let mut seen = BTreeSet::new();
-    for path in &paths {
+    for path in &given.value {
         let text = path.value();
         let segments: Vec<&str> = text.split("::").collect();
         let example =
@@ -332,15 +274,13 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
         if !segments.iter().all(|segment| is_name(segment)) {
             errors.over(path, format!("`{text}` is not the path of a function: {example}"));
         } else if segments.len() < 2 || ["crate", "self", "super", "Self"].contains(&segments[0]) {
-            errors.over(
-                path,
-                format!("`{text}` is not the full path of the function: {example}"),
-            );
+            let message = format!("`{text}` is not the full path of the function: {example}");
+            errors.over(path, message);
         } else if !seen.insert(text.clone()) {
             errors.over(path, format!("`{text}` is given twice: write it once"));
         }
     }
-    paths
+    given.value.clone()
 }
 
 /// Returns true for an identifier. Keywords count too, because `r#type` is stored as `type`.
@@ -350,20 +290,13 @@ fn is_name(text: &str) -> bool {
 
 /// Reports a `#[serde(alias)]` that another parameter already uses as its name or alias.
 fn check_names(arguments: &[Argument], errors: &mut Errors) {
-    let stored = || {
-        arguments.iter().filter_map(|argument| match argument {
-            Argument::State(_) => None,
-            Argument::Stored(stored) => Some(stored),
-        })
-    };
+    let stored = || arguments.iter().filter_map(Argument::stored);
     let mut names: BTreeSet<String> = stored().map(|stored| plain(&stored.name)).collect();
     for alias in stored().flat_map(|stored| &stored.aliases) {
         let name = alias.value();
         if !names.insert(name.clone()) {
-            errors.over(
-                alias,
-                format!("`{name}` is already the name or an alias of another argument: leave this alias out"),
-            );
+            let message = format!("`{name}` is already the name or an alias of another argument: leave this alias out");
+            errors.over(alias, message);
         }
     }
 }
