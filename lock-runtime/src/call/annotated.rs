@@ -90,7 +90,7 @@ impl<R> Call<R> {
     /// Sets the key.
     pub fn key(&mut self, wanted: Key) {
         if let CallPhase::NotStarted { key, .. } = &mut self.phase {
-            *key = Template::from_key(wanted);
+            *key = Template(wanted);
         }
     }
 
@@ -304,10 +304,7 @@ impl<R> Call<R> {
         rare: Option<Box<RareParts>>,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), LockError>> {
-        let (key, manager) = match find_manager(key, manager) {
-            Ok(found) => found,
-            Err(error) => return Poll::Ready(Err(error)),
-        };
+        let (key, manager) = find_manager(key, manager)?;
         self.phase = CallPhase::Acquiring(match rare {
             None => manager.acquire(key, self.options),
             Some(rare) if rare.keys.is_empty() => manager.acquire(key, &rare.options),
@@ -333,7 +330,7 @@ impl<R> Call<R> {
     #[cfg(feature = "queue")]
     pub(crate) fn requested_key(&self) -> Option<&Key> {
         match &self.phase {
-            CallPhase::NotStarted { key, .. } => Some(key.partial_key()),
+            CallPhase::NotStarted { key, .. } => Some(&key.0),
             _ => None,
         }
     }
@@ -399,7 +396,7 @@ impl<R> Call<R> {
         let mut rest = Some((outcome, output));
         poll_fn(move |context| {
             if let Some(released) = &mut released {
-                std::task::ready!(released.as_mut().poll(context));
+                ready!(released.as_mut().poll(context));
             }
             match rest.take() {
                 Some((outcome, output)) => Poll::Ready(output(outcome)),
@@ -465,10 +462,8 @@ pub(crate) trait BodySlot<R> {
 
 impl<R, F: Future<Output = R>> BodySlot<R> for Pin<&mut Option<F>> {
     fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>> {
-        match self.as_mut().as_pin_mut() {
-            Some(body) => Some(body),
-            None => None,
-        }
+        let body = self.as_mut().as_pin_mut()?;
+        Some(body)
     }
 
     fn clear(&mut self) {

@@ -8,22 +8,13 @@ use crate::key::{Key, encode_into};
 use crate::manager::{LockManager, ManagerInner};
 
 /// Builds a key from a template such as `"order:<id>"`, one part at a time.
-pub struct Template(Key);
+pub struct Template(pub(super) Key);
 
 impl Template {
     /// Creates an empty key.
     #[must_use]
     pub const fn new() -> Self {
         Self(Key::empty())
-    }
-
-    pub(crate) fn from_key(key: Key) -> Self {
-        Self(key)
-    }
-
-    #[cfg(feature = "queue")]
-    pub(crate) fn partial_key(&self) -> &Key {
-        &self.0
     }
 
     /// Appends literal text.
