@@ -170,10 +170,10 @@ impl LockTable {
     pub(super) fn release(&self, claim: &Claim, after: AfterRelease, now: BootInstant) -> Released {
         let mut state = self.state();
         let was_waiting = claim.is_contended && state.leave_queue(claim.name(), claim);
-        let (released, is_unused) = match state.held_lock(claim.name(), now) {
-            None => (Released::Missing, true),
-            Some(lock) => (lock.release(&claim.value, after, now), lock.is_empty()),
-        };
+        let lock = state.locks.get_mut(claim.name());
+        let (released, is_unused) = lock.map_or((Released::Missing, false), |lock| {
+            (lock.release(&claim.value, after, now), !lock.is_used(now))
+        });
         if is_unused {
             state.locks.remove(claim.name());
         }
@@ -423,8 +423,13 @@ impl Lock {
     }
 
     fn release(&mut self, value: &OwnerToken, after: AfterRelease, now: BootInstant) -> Released {
+        self.holders.retain(|holder| holder.expires > now);
         let Some(index) = self.holder_index(value) else {
-            return Released::Taken;
+            return if self.holders.is_empty() {
+                Released::Missing
+            } else {
+                Released::Taken
+            };
         };
         match after {
             AfterRelease::TakenFor(remaining) => self.holders[index].expires = now.plus(remaining),
@@ -611,6 +616,19 @@ mod tests {
         assert_eq!(calls(at(0)), [4]);
         table.renew(&claim(1), TTL * 3, at(0));
         assert_eq!(calls(at(1_001)), [] as [u64; 0]);
+    }
+
+    #[test]
+    fn a_waiter_that_leaves_a_free_lock_does_not_cost_the_others_their_positions() {
+        let table = LockTable::default();
+        acquire(&table, 1, at(0)).unwrap();
+        for token in [2, 3] {
+            table.acquire(&claim(token), waiting(1, 1), at(0));
+        }
+        release(&table, 1, at(0));
+        assert_eq!(release(&table, 2, at(0)), Released::Missing);
+        acquire(&table, 4, at(0)).unwrap();
+        assert_eq!(table.inspect("k", at(0)).unwrap().waiting.len(), 1);
     }
 
     #[test]
