@@ -7,13 +7,13 @@
 //! themselves if the lock becomes free before then.
 
 use std::fmt::Display;
-use std::future::{Future, poll_fn};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
@@ -115,7 +115,8 @@ impl LockRequest {
                     let time = UNIX_EPOCH + Duration::from_millis(tick.ms);
                     // With `#`, anyhow and eyre also print the causes.
                     let attempt = async { job(time).await.map_err(|error| format!("{error:#}")) };
-                    outcome = Some(catch_panic(attempt).await);
+                    let caught = AssertUnwindSafe(attempt).catch_unwind().await;
+                    outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
                 });
                 run_while_held(&mut handle, OnLost::Abort, body).await.err()
             };
@@ -126,16 +127,6 @@ impl LockRequest {
             }
         }
     }
-}
-
-/// Turns a panic of `attempt` into an error. The panic hook has already printed it.
-async fn catch_panic(attempt: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let mut attempt = pin!(attempt);
-    poll_fn(|context| {
-        catch_unwind(AssertUnwindSafe(|| attempt.as_mut().poll(context)))
-            .unwrap_or_else(|_| Poll::Ready(Err("the job panicked".to_owned())))
-    })
-    .await
 }
 
 /// A tick that is due and has not succeeded yet.
