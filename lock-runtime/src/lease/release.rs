@@ -180,26 +180,22 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
     let found = match reply {
-        Ok(Released::Done) => None,
-        Ok(Released::Missing) => Some(LostReason::Missing),
-        Ok(Released::Taken) => Some(LostReason::Taken),
+        Ok(Released::Done) => return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost),
+        Ok(Released::Missing) => LostReason::Missing,
+        Ok(Released::Taken) => LostReason::Taken,
         Err(failure) => {
-            let now = lease.clock.now();
+            let (now, key) = (lease.clock.now(), Some(lease.key()));
             lease
                 .context
-                .backend_failed(now, &lease.telemetry, Some(lease.key()), &failure.reason);
+                .backend_failed(now, &lease.telemetry, key, &failure.reason);
             return ReleaseOutcome::Failed(failure);
         }
     };
-    match (lost, found) {
-        (Some(reason), _) => ReleaseOutcome::Lost(reason),
-        (None, None) => ReleaseOutcome::Released,
-        (None, Some(reason)) => {
-            lease.telemetry.released_late(lease.key());
-            explain_loss(lease, background);
-            ReleaseOutcome::Lost(reason)
-        }
+    if lost.is_none() {
+        lease.telemetry.released_late(lease.key());
+        explain_loss(lease, background);
     }
+    ReleaseOutcome::Lost(lost.unwrap_or(found))
 }
 
 /// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, OptionFuture, select};
 use tokio::sync::watch;
 
 use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Claim, Renewed};
@@ -76,9 +76,7 @@ impl Renewals {
 }
 
 async fn run_loop(renewals: Renewals) {
-    let Renewals {
-        timer, clock, backend, ..
-    } = &renewals;
+    let Renewals { timer, clock, .. } = &renewals;
     // If this loop was restarted after a panic, some leases may still be marked as being renewed,
     // and would never be renewed again. Clear that mark and reschedule them.
     let leases = timer.inner.values();
@@ -87,7 +85,7 @@ async fn run_loop(renewals: Renewals) {
     }
     timer.update(&leases);
     drop(leases);
-    let mut data_loss = backend.data_loss_epoch();
+    let mut data_loss = renewals.backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
         // Batch together only leases whose timeouts are within a factor of two, because a batch
@@ -120,46 +118,27 @@ async fn run_loop(renewals: Renewals) {
             tokio::spawn(boxed(renew_batch(batch)));
         }
         let next = timer.inner.next_wake(now);
+        // This yields `None` if the backend never reports a data loss, and `Err` if it is closed.
+        let data_lost = OptionFuture::from(data_loss.as_mut().map(watch::Receiver::changed));
         tokio::select! {
             biased;
-            () = data_loss_changed(&mut data_loss) => {
-                timer.renew_all(clock.now());
-            }
+            Some(Ok(())) = data_lost => timer.renew_all(clock.now()),
             () = timer.inner.changed() => {}
             () = clock.sleep_until(next) => {}
         }
     }
 }
 
-async fn data_loss_changed(data_loss: &mut Option<watch::Receiver<u64>>) {
-    if let Some(count) = data_loss
-        && count.changed().await.is_ok()
-    {
-        return;
-    }
-    // Wait forever: the backend is closed, or is of a kind that never reports a data loss.
-    std::future::pending().await
-}
-
 async fn renew_batch(batch: RenewalBatch) {
     let renewals = batch.renewals.clone();
     let Renewals { clock, backend, .. } = &renewals;
-    let leases: Vec<_> = batch
-        .leases
-        .iter()
-        .filter(|lease| !lease.is_released())
-        .cloned()
-        .collect();
+    let unreleased = batch.leases.iter().filter(|lease| !lease.is_released());
+    let leases: Vec<_> = unreleased.cloned().collect();
     let parts: Vec<_> = leases.iter().map(|lease| lease.claim.parts()).collect();
-    let with_ttl = |(lease, parts): (&Arc<LeaseInner>, _)| {
-        let ttl = lease.options.ttl;
-        <[Claim]>::iter(parts).map(move |part| (part, ttl))
-    };
-    let claims: Vec<(&Claim, Duration)> = leases
-        .iter()
-        .zip(parts.iter().map(|parts| &**parts))
-        .flat_map(with_ttl)
-        .collect();
+    let mut claims: Vec<(&Claim, Duration)> = Vec::new();
+    for (lease, parts) in leases.iter().zip(&parts) {
+        claims.extend(parts.iter().map(|part| (part, lease.options.ttl)));
+    }
     // The new local deadline counts from `sent`. Read the clock before sending, so that this
     // deadline is never later than the lock's expiry on the server.
     let sent = clock.now();
@@ -173,12 +152,9 @@ async fn renew_batch(batch: RenewalBatch) {
         Either::Left((replies, _)) => return apply_replies(&renewals, &leases, sent, replies),
         Either::Right(((), request)) => request,
     };
-    apply_replies(
-        &renewals,
-        &leases,
-        sent,
-        claims.iter().map(|_| Err(no_reply_yet())).collect(),
-    );
+    let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
+    let failures = claims.iter().map(|_| Err(BackendError::unknown(reason))).collect();
+    apply_replies(&renewals, &leases, sent, failures);
     drop(batch);
     // Dropping the batch has scheduled a retry. Still wait for the first request, because the
     // server may only be slow, and a late reply can still extend the leases.
@@ -188,11 +164,6 @@ async fn renew_batch(batch: RenewalBatch) {
         renewals.timer.update(&leases);
     }
     undo_if_released(&renewals, &leases);
-}
-
-fn no_reply_yet() -> BackendError {
-    let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
-    BackendError::unknown(reason)
 }
 
 /// Applies the replies of a renewal request to `leases`. There is one reply per lock, so a lease
@@ -250,18 +221,11 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
 /// Returns the worst of the replies for the locks of one lease, because the lease is lost as soon
 /// as one of its locks is lost.
 fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
-    // Rank a loss above a failed request, so that a failure cannot hide a lost lock.
-    let severity = |reply: &BackendResult<Renewed>| match reply {
-        Ok(Renewed::Extended) => 0,
+    // Rank a loss before a failed request, so that a failure cannot hide a lost lock.
+    replies.min_by_key(|reply| match reply {
+        Ok(Renewed::Extended) => 2,
         Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,
-        Err(_) | Ok(Renewed::Missing | Renewed::Taken) => 2,
-    };
-    replies.reduce(|worst, next| {
-        if severity(&next) > severity(&worst) {
-            next
-        } else {
-            worst
-        }
+        Err(_) | Ok(Renewed::Missing | Renewed::Taken) => 0,
     })
 }
 
