@@ -145,20 +145,11 @@ impl<'a> Attempt<'a> {
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
-            Box::pin(multi_key::acquire(
-                self.acquirer,
-                claim,
-                *request,
-                self.busy_key,
-                &self.reserves,
-                &timeout,
-            ))
-            .await
+            let acquire = multi_key::acquire(self.acquirer, claim, *request, self.busy_key, &self.reserves, &timeout);
+            Box::pin(acquire).await
         } else {
-            context
-                .backend
-                .acquire(claim, request, self.timeout.min(until.since(sent)))
-                .await
+            let timeout = self.timeout.min(until.since(sent));
+            context.backend.acquire(claim, request, timeout).await
         };
         let now = clock.now();
         let reply = reply.map_err(|failure| {
@@ -166,9 +157,6 @@ impl<'a> Attempt<'a> {
                 self.timeout = self.timeout.saturating_mul(2);
             }
             self.record_failure(claim.key(), sent, &failure);
-            self.acquirer
-                .breaker
-                .record_failure(&self.acquirer.active_leases, sent, &failure);
             NotGranted::Failed(failure)
         })?;
         (self.failing, self.latency) = (None, now.since(sent));
@@ -201,21 +189,21 @@ impl<'a> Attempt<'a> {
             && let Some(theirs) = holder.and_then(|holder| permits_of(&holder.value))
             && own != theirs
         {
-            self.acquirer
-                .context()
-                .permits_differ(self.acquirer.clock().now(), claim.key(), own, theirs);
+            let now = self.acquirer.clock().now();
+            self.acquirer.context().permits_differ(now, claim.key(), own, theirs);
         }
     }
 
     /// Records a failed request, and reports an outage if requests have been failing for long
     /// enough.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
+        let acquirer = self.acquirer;
         // Only temporary failures count as an outage.
         if matches!(
             failure.kind,
             BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed
         ) {
-            let (context, now) = (self.acquirer.context(), self.acquirer.clock().now());
+            let (context, now) = (acquirer.context(), acquirer.clock().now());
             let (since, _) = self
                 .failing
                 .get_or_insert_with(|| (now, FailureGuard::new(context, FailingOperation::Acquire)));
@@ -223,23 +211,21 @@ impl<'a> Attempt<'a> {
                 context.backend_failed(now, &Telemetry::DISABLED, Some(key), &failure.reason);
             }
         }
+        acquirer.breaker.record_failure(&acquirer.active_leases, sent, failure);
     }
 }
 
 impl Acquirer {
     /// Rejects and releases a grant that arrived after its lease expired or after a shutdown began.
     fn check_grant(&self, claim: &Claim, caller: Caller, granted: Granted) -> Result<Granted, NotGranted> {
-        let Granted {
-            sent, ttl, granted_at, ..
-        } = granted;
         let not_granted = if self.context().is_closed_to(caller) {
             NotGranted::ShutDown
-        } else if granted_at >= deadline(sent, ttl) {
-            NotGranted::Failed(late_reply_failure(granted_at.since(sent), ttl))
+        } else if granted.granted_at >= deadline(granted.sent, granted.ttl) {
+            NotGranted::Failed(late_reply_failure(&granted))
         } else {
             return Ok(granted);
         };
-        self.give_up(claim.clone(), ttl);
+        self.give_up(claim.clone(), granted.ttl);
         Err(not_granted)
     }
 
@@ -270,8 +256,8 @@ impl Acquirer {
     }
 }
 
-fn late_reply_failure(delay: Duration, ttl: Duration) -> BackendError {
-    let delay = whole_millis(delay);
+fn late_reply_failure(granted: &Granted) -> BackendError {
+    let (delay, ttl) = (whole_millis(granted.granted_at.since(granted.sent)), granted.ttl);
     BackendError::unknown(format!(
         "the reply to the acquire came after {delay:?}, when the lease of {ttl:?} had already expired; use a longer ttl, or a faster connection to the server"
     ))

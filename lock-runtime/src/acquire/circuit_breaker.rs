@@ -68,6 +68,17 @@ struct Outage {
     reason: String,
 }
 
+impl Outage {
+    /// Returns true if the outage is old enough to be probed, and records when probing began.
+    fn begin_probing(&mut self, now: BootInstant) -> bool {
+        let is_due = now.since(self.since) >= PROBES_AFTER;
+        if is_due {
+            self.probes_since.get_or_insert(now);
+        }
+        is_due
+    }
+}
+
 impl CircuitBreaker {
     /// Records a reply of the backend, which closes the breaker.
     pub(crate) fn record_reply(&self, now: BootInstant) {
@@ -151,10 +162,7 @@ impl CircuitBreaker {
         let Some(outage) = &mut state.outage else {
             return;
         };
-        let now = leases.background.clock.now();
-        if now.since(outage.since) >= PROBES_AFTER {
-            outage.probes_since.get_or_insert(now);
-        }
+        outage.begin_probing(leases.background.clock.now());
         outage.probes_until = outage.probes_until.max(until);
         leases.background.hedge_until(until);
         if !std::mem::replace(&mut state.is_probing, true) {
@@ -183,19 +191,10 @@ impl CircuitBreaker {
     /// Returns whether the outage is old enough to be probed, or `None` if the probes must stop.
     fn is_probe_due(&self, now: BootInstant) -> Option<bool> {
         let mut state = self.state.lock();
-        state.is_probing = state.outage.as_ref().is_some_and(|outage| now <= outage.probes_until);
-        let State {
-            outage: Some(outage),
-            is_probing: true,
-        } = &mut *state
-        else {
-            return None;
-        };
-        let is_due = now.since(outage.since) >= PROBES_AFTER;
-        if is_due {
-            outage.probes_since.get_or_insert(now);
-        }
-        Some(is_due)
+        let probed = state.outage.as_mut().filter(|outage| now <= outage.probes_until);
+        let is_due = probed.map(|outage| outage.begin_probing(now));
+        state.is_probing = is_due.is_some();
+        is_due
     }
 
     /// Acquires and releases a lock that nobody else uses. A read would not do as a probe, because

@@ -72,11 +72,11 @@ impl Acquirer {
         &self.active_leases.context
     }
 
-    fn clock(&self) -> Clock {
+    pub(crate) fn clock(&self) -> Clock {
         self.active_leases.background.clock
     }
 
-    fn background(&self) -> &Arc<BackgroundRuntime> {
+    pub(crate) fn background(&self) -> &Arc<BackgroundRuntime> {
         &self.active_leases.background
     }
 
@@ -95,9 +95,7 @@ impl Acquirer {
     pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseHandle, LockError> {
         let context = self.context();
         if context.is_closed_to(options.caller) {
-            return Err(LockError::ShutDown {
-                key: Some(keys.first().clone()),
-            });
+            return Err(shut_down_error(keys.first()));
         }
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
@@ -108,10 +106,8 @@ impl Acquirer {
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
-            (
-                Box::pin(self.wait_for_entry(keys, options, started)).await?,
-                self.clock().now(),
-            )
+            let permit = Box::pin(self.wait_for_entry(keys, options, started)).await?;
+            (permit, self.clock().now())
         } else {
             (None, started)
         };
@@ -129,7 +125,7 @@ impl Acquirer {
         let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
-            Some(position) if !position.tries_itself() => {
+            Some(position) if !position.tries_itself => {
                 drop(first_request);
                 return position.wait().await;
             }
@@ -159,7 +155,7 @@ impl Acquirer {
                 }
                 Err(failure.into_lock_error(key))
             }
-            (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
+            (NotGranted::ShutDown, _) => Err(shut_down_error(key)),
         }
     }
 
@@ -200,9 +196,7 @@ impl Acquirer {
         }
         let shutdown = self.context().closed_to(options.caller);
         if self.background().timeout_at(deadline, shutdown).await.is_ok() {
-            return Err(LockError::ShutDown {
-                key: Some(keys.first().clone()),
-            });
+            return Err(shut_down_error(keys.first()));
         }
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
@@ -223,17 +217,16 @@ impl Acquirer {
         telemetry: Telemetry,
     ) -> Result<LeaseHandle, NotGranted> {
         let clock = self.clock();
+        let max_wait = options.wait.holder.unwrap_or_default();
         let (retries_until, replies_until) = match options.wait.backend {
             None => (started.plus(NO_WAIT_TIMEOUT), started.plus(NO_WAIT_TIMEOUT)),
             Some(wait) => {
-                let end = entered
-                    .plus(wait)
-                    .min(started.plus(wait.max(options.wait.holder.unwrap_or_default())));
+                let end = entered.plus(wait).min(started.plus(wait.max(max_wait)));
                 (end, end.plus(REPLY_GRACE))
             }
         };
         let request = AcquireRequest {
-            max_wait: options.wait.holder.unwrap_or_default(),
+            max_wait,
             ..AcquireRequest::new(options.lease.ttl)
         };
         let mut attempt = Attempt::new(self, options.caller);
@@ -245,11 +238,8 @@ impl Acquirer {
             let claim = new_claim(self.context(), keys.clone(), options, false);
             let not_granted = match attempt.request(&claim, &request, replies_until).await {
                 Ok(granted) => {
-                    let waited = || granted.granted_at.since(started);
-                    let telemetry =
-                        telemetry.granted(keys.first(), &self.context().owner, granted.fences.first, waited);
                     let lease = granted.lease(claim, &options.lease);
-                    return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
+                    return LeaseHandle::start(&self.active_leases, lease, options, &telemetry, started)
                         .ok_or(NotGranted::ShutDown);
                 }
                 // The lock is still held by a claim that this process has abandoned and is
@@ -274,12 +264,8 @@ impl Acquirer {
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
             let next = now.plus(delays.next()).min(retries_until);
-            if self
-                .background()
-                .timeout_at(next, self.context().closed_to(options.caller))
-                .await
-                .is_ok()
-            {
+            let shutdown = self.context().closed_to(options.caller);
+            if self.background().timeout_at(next, shutdown).await.is_ok() {
                 return Err(NotGranted::ShutDown);
             }
             if clock.now() >= replies_until {
@@ -291,6 +277,10 @@ impl Acquirer {
             };
         }
     }
+}
+
+fn shut_down_error(key: &Key) -> LockError {
+    LockError::ShutDown { key: Some(key.clone()) }
 }
 
 /// Returns true if `try_acquire` should not retry. Outages are often brief, so even a call that

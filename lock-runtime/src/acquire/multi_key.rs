@@ -53,15 +53,8 @@ pub(super) async fn acquire(
         let steps = reserves.iter().filter_map(|index| parts.get(*index)).cloned().collect();
         // Give reserved locks a short ttl, in case the process dies. Each request renews them.
         let ttl = request.ttl.min(queue.position_ttl);
-        let reply = in_steps(
-            acquirer,
-            claim,
-            AcquireRequest { ttl, ..request },
-            (steps, Refusal::KeepsEarlier),
-            busy_key,
-            timeout,
-        )
-        .await?;
+        let short = AcquireRequest { ttl, ..request };
+        let reply = in_steps(acquirer, claim, short, steps, Keeps::Earlier, busy_key, timeout).await?;
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
@@ -76,14 +69,14 @@ pub(super) async fn acquire(
     if steps.len() < 2 {
         return backend.acquire(claim, &whole, timeout()).await;
     }
-    in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
+    in_steps(acquirer, claim, whole, steps, Keeps::Nothing, busy_key, timeout).await
 }
 
 /// Decides which locks a claim keeps while it waits for another lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Refusal {
-    KeepsNone,
-    KeepsEarlier,
+enum Keeps {
+    Nothing,
+    Earlier,
 }
 
 /// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. With a
@@ -95,7 +88,8 @@ async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
     request: AcquireRequest,
-    (steps, on_refusal): (Vec<Claim>, Refusal),
+    steps: Vec<Claim>,
+    keeps: Keeps,
     busy_key: Option<usize>,
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
@@ -120,15 +114,12 @@ async fn in_steps(
         busy_step.unwrap_or(0)
     };
     let (first, rest) = steps.split_at(last_of_first + 1);
+    // A repeated request may already be queued for any of the locks, so a drop must clean up all of
+    // them.
+    let requested = if request.is_repeated() { &steps } else { first };
     let mut taken = Taken {
         acquirer,
-        // A repeated request may already be queued for any of the locks, so a drop must clean up
-        // all of them.
-        steps: if request.is_repeated() {
-            steps.clone()
-        } else {
-            first.to_vec()
-        },
+        steps: requested.to_vec(),
         ttl: request.ttl,
     };
     let mut replies = acquire_each(acquirer, first, request, timeout()).await;
@@ -138,8 +129,8 @@ async fn in_steps(
     }
     if let Some(index) = worst_refusal(&replies) {
         let is_queued = matches!(replies[index], Ok(Acquired::Queued(_)));
-        let kept = match on_refusal {
-            Refusal::KeepsEarlier if is_queued => 0..index + 1,
+        let kept = match keeps {
+            Keeps::Earlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
         // Release the keys that the claim holds or is queued for, except the steps in `kept`. The
@@ -225,13 +216,9 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);
-    let releases: Vec<_> = steps
-        .iter()
-        .map(|step| release_each(acquirer.context(), step, AfterRelease::Nothing, ttl))
-        .collect();
-    let released = acquirer
-        .background()
-        .timeout_at(sent.plus(timeout), join_all(releases))
-        .await;
+    let release = |step| release_each(acquirer.context(), step, AfterRelease::Nothing, ttl);
+    let releases: Vec<_> = steps.iter().map(release).collect();
+    let limit = sent.plus(timeout);
+    let released = acquirer.background().timeout_at(limit, join_all(releases)).await;
     released.is_ok_and(|released| released.iter().all(Result::is_ok)) && clock.now().since(sent) < longest
 }

@@ -28,7 +28,7 @@ pub(super) struct Reservation {
     order: Vec<usize>,
     length: Duration,
     /// When the current reservation expires. `None` if there is none.
-    until: Option<BootInstant>,
+    pub(super) until: Option<BootInstant>,
     extensions: usize,
 }
 
@@ -63,10 +63,6 @@ impl Reservation {
         (self.until, self.extensions) = (Some(now.plus(self.length)), 0);
     }
 
-    pub(super) fn until(&self) -> Option<BootInstant> {
-        self.until
-    }
-
     /// The order in which the call reserves its locks. Empty outside a reservation.
     pub(super) fn order(&self) -> &[usize] {
         if self.until.is_some() { &self.order } else { &[] }
@@ -75,10 +71,8 @@ impl Reservation {
     /// Returns true if the call's reservation holds a lock that the call had to wait for earlier.
     /// Other calls probably want that lock too.
     pub(super) fn keeps_busy_key(&self) -> bool {
-        let mut kept = self
-            .order()
-            .iter()
-            .take_while(|key| self.waited_for.last() != Some(key));
+        let awaited = self.waited_for.last();
+        let mut kept = self.order().iter().take_while(|key| awaited != Some(key));
         kept.any(|key| self.waited_for.contains(key))
     }
 

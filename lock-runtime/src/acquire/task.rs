@@ -28,7 +28,6 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RunToEnd;
 use crate::error::LockError;
 use crate::holder::{LongHold, StoredLock};
-use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
@@ -108,10 +107,8 @@ impl AcquireTask {
     /// Waits while the first waiter sends its own request. Skips that waiter if it takes too long
     /// (its future may not be polled), so that it cannot block the others.
     async fn wait_for_first_try(&self) {
-        if !self
-            .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
-            .await
-        {
+        let patience = self.acquirer.background().latency.at_least(CALLER_TIMEOUT);
+        if !self.wait_for_change(patience).await {
             drop(self.with_queue(WaitQueue::skip_first));
         }
     }
@@ -125,10 +122,8 @@ impl AcquireTask {
             NotGranted::ShutDown => true,
         };
         let (refused, left) = self.with_queue(|queue| {
-            (
-                queue.remove_if(|waiter| is_final || waiter.is_overdue()),
-                queue.waiters().len(),
-            )
+            let refused = queue.remove_if(|waiter| is_final || waiter.is_overdue());
+            (refused, queue.waiters().len())
         });
         for waiter in refused {
             waiter.finish(Err(error_for(&waiter, not_granted, self.now())));
@@ -143,7 +138,7 @@ impl Drop for AcquireTask {
         let abandoned = self.with_queue(|queue| queue.task_ended(&self.changed).then(|| queue.remove_if(|_| true)));
         for waiter in abandoned.unwrap_or_default() {
             let reason = "the wait for the lock was interrupted, because the lock manager's background task panicked or its runtime shut down; look for an earlier panic message";
-            waiter.finish(Err(LockError::backend(Some(waiter.key().clone()), reason, None)));
+            waiter.finish(Err(waiter.backend_error(reason)));
         }
     }
 }
@@ -278,22 +273,18 @@ impl<'a> Acquisition<'a> {
                 None
             }
         };
+        let Waiter { keys, options, .. } = &*self.waiter;
         // Sleep until it is this task's turn to poll, unless a waiter has timed out and needs its
         // error now.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
-            task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
-                .await;
+            task.wait_for_change(options.backoff.1.max(CALLER_TIMEOUT)).await;
             return Continue(());
         }
         let now = task.now();
         // A waiter has timed out. If another task recently saw the lock held, report that conflict
         // to the timed-out waiters instead of sending a request.
         if permission == Permission::Wait
-            && let Some(holder) =
-                task.acquirer
-                    .waiters
-                    .turns
-                    .known_holder(&self.waiter.keys, self.waiter.options.mode, now)
+            && let Some(holder) = task.acquirer.waiters.turns.known_holder(keys, options.mode, now)
         {
             return task.refuse(&NotGranted::Busy(Some(holder)));
         }
@@ -306,7 +297,7 @@ impl<'a> Acquisition<'a> {
         // lock's value. Do not change the value while the claim holds a lock: Redis identifies the
         // holder by it.
         if !self.claim.was_granted
-            && self.reservation.until().is_none()
+            && self.reservation.until.is_none()
             && let Some(receiver) = self.receiver()
         {
             let value = &mut self.claim.claim.value;
@@ -317,12 +308,9 @@ impl<'a> Acquisition<'a> {
             Ok(granted) => return self.admit(granted).await,
             Err(not_granted) => not_granted,
         };
-        task.acquirer.report_open_tie(
-            &self.waiter.keys,
-            &self.waiter.options,
-            &not_granted,
-            &self.waiter.telemetry,
-        );
+        let waiter = &self.waiter;
+        task.acquirer
+            .report_open_tie(&waiter.keys, &waiter.options, &not_granted, &waiter.telemetry);
         task.refuse(&not_granted)?;
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
@@ -340,7 +328,7 @@ impl<'a> Acquisition<'a> {
         }
         if !self.claim.is_stored {
             self.replace_claim();
-        } else if self.reservation.until().is_none() {
+        } else if self.reservation.until.is_none() {
             // Operators see `since` as the time when the lock was acquired, so update it before the
             // next request, which may get the lock.
             self.claim.claim.value.since = wall_time();
@@ -372,10 +360,10 @@ impl<'a> Acquisition<'a> {
 
     async fn request(&mut self, queue: Option<QueueRequest>) -> Result<Granted, NotGranted> {
         let (task, sent) = (self.task, self.task.now());
-        let delay = task.with_queue(|queue| queue.position_delay());
+        let delay = task.with_queue(|queue| queue.position_delay);
         let request = AcquireRequest {
             ttl: self.claim.ttl,
-            waited: sent.since(self.waiter.started().plus(delay)),
+            waited: sent.since(self.waiter.started.plus(delay)),
             max_wait: self.waiter.options.wait.holder.unwrap_or_default(),
             queue,
         };
@@ -399,7 +387,7 @@ impl<'a> Acquisition<'a> {
                 self.queue_for_turn();
             }
             Err(NotGranted::Failed(failure)) if failure.kind == BackendErrorKind::Split => {
-                task.with_queue(WaitQueue::record_reply)
+                task.with_queue(|queue| queue.missing_reply = None);
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
@@ -411,12 +399,7 @@ impl<'a> Acquisition<'a> {
         }
         if let Some(turn) = &self.turn {
             let holder = match &reply {
-                Ok(_) => Some(StoredLock {
-                    value: self.claim.claim.value.text(),
-                    remaining: Some(self.claim.ttl),
-                    key_index: 0,
-                    tie: None,
-                }),
+                Ok(_) => Some(stored_lock(&self.claim.claim, self.claim.ttl)),
                 Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => holder.clone(),
                 Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,
             };
@@ -432,12 +415,8 @@ impl<'a> Acquisition<'a> {
     /// already in line for that key.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
-        let Some(key) = self
-            .attempt
-            .busy_key
-            .and_then(|index| keys.all().get(index))
-            .filter(|_| keys.are_several())
-        else {
+        let busy_key = self.attempt.busy_key.and_then(|index| keys.all().get(index));
+        let Some(key) = busy_key.filter(|_| keys.are_several()) else {
             return;
         };
         let name = turn_name(key, self.waiter.options.mode);
@@ -445,13 +424,9 @@ impl<'a> Acquisition<'a> {
             // Poll without waiting for a turn. This call has reserved a contended lock, so any
             // delay would also delay the calls that wait for that lock.
             self.turn = None;
-        } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
-            self.turn = Some(
-                task.acquirer
-                    .waiters
-                    .turns
-                    .join(&name, self.waiter.started(), &task.changed),
-            );
+        } else if self.turn.as_ref().is_none_or(|turn| turn.name != name) {
+            let turns = &task.acquirer.waiters.turns;
+            self.turn = Some(turns.join(&name, self.waiter.started, &task.changed));
         }
     }
 
@@ -466,17 +441,13 @@ impl<'a> Acquisition<'a> {
                 let grace = holder.as_ref().and_then(|holder| holder.tie.as_ref()?.grace_left());
                 let check_delay = grace.map_or(check_delay, |left| check_delay.min(left));
                 // Add 1 ms, because servers round the remaining ttl down.
-                (
-                    remaining.map_or(check_delay, |left| check_delay.min(left + Duration::from_millis(1))),
-                    true,
-                )
+                let delay = remaining.map_or(check_delay, |left| check_delay.min(left + Duration::from_millis(1)));
+                (delay, true)
             }
             NotGranted::Failed(_) | NotGranted::ShutDown => (failure_delay, false),
         };
-        let delay = self
-            .reservation
-            .until()
-            .map_or(delay, |until| delay.min(until.since(self.task.now())));
+        let reserved_for = self.reservation.until.map(|until| until.since(self.task.now()));
+        let delay = reserved_for.map_or(delay, |left| delay.min(left));
         tokio::select! {
             biased;
             notification = self.claim.subscription.notified(), if listens => Some(notification),
@@ -546,10 +517,12 @@ fn error_for(waiter: &Waiter, not_granted: &NotGranted, now: BootInstant) -> Loc
     }
 }
 
-pub(crate) fn no_reply_error(key: &Key) -> LockError {
-    LockError::backend(
-        Some(key.clone()),
-        "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down",
-        None,
-    )
+/// Describes the lock as the server stores it while `claim` holds it.
+fn stored_lock(claim: &Claim, remaining: Duration) -> StoredLock {
+    StoredLock {
+        value: claim.value.text(),
+        remaining: Some(remaining),
+        key_index: 0,
+        tie: None,
+    }
 }

@@ -222,7 +222,7 @@ async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
         backend.requests().iter().map(is_release).collect::<Vec<_>>(),
         [false, true, false]
     );
-    assert_eq!(handle.inner().fence().get(), 7);
+    assert_eq!(handle.inner().fence.get(), 7);
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,7 +104,7 @@ pub(super) enum Permission {
 /// A task's current or future turn to poll one lock. Dropping it passes the turn on.
 pub(super) struct Turn<'a> {
     turns: &'a Turns,
-    name: String,
+    pub(super) name: String,
     priority: Priority,
 }
 
@@ -126,12 +126,9 @@ impl Turns {
         keys.all().iter().enumerate().find_map(|(key_index, key)| {
             let (holder, at) = by_name.get(&turn_name(key, mode))?.holder.as_ref()?;
             (now < at.plus(REPLY_LIFETIME)).then(|| StoredLock {
-                value: holder.value.clone(),
-                tie: holder.tie.clone(),
-                remaining: holder
-                    .remaining
-                    .map(|remaining| remaining.saturating_sub(now.since(*at))),
+                remaining: holder.remaining.map(|left| left.saturating_sub(now.since(*at))),
                 key_index,
+                ..holder.clone()
             })
         })
     }
@@ -175,14 +172,12 @@ impl Turns {
         let priority = if let Some(queue) = by_name.get_mut(name) {
             queue.last_number += 1;
             let priority = (started, queue.last_number);
-            queue.waiting.insert(
-                priority,
-                WaitingTask {
-                    wake: Arc::clone(wake),
-                    calls: 0,
-                    may_try: false,
-                },
-            );
+            let task = WaitingTask {
+                wake: Arc::clone(wake),
+                calls: 0,
+                may_try: false,
+            };
+            queue.waiting.insert(priority, task);
             priority
         } else {
             by_name.entry(name.to_owned()).or_default().current = Arc::clone(wake);
@@ -197,10 +192,6 @@ impl Turns {
 }
 
 impl Turn<'_> {
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
     pub(super) fn has_come(&self) -> bool {
         let by_name = self.turns.by_name.lock();
         by_name
@@ -219,10 +210,8 @@ impl Turn<'_> {
                 calls_behind: queue.calls + queue.entry.waiting_calls(),
             };
         };
-        let (before, may_try) = (
-            std::mem::replace(&mut task.calls, calls),
-            std::mem::take(&mut task.may_try),
-        );
+        let before = std::mem::replace(&mut task.calls, calls);
+        let may_try = std::mem::take(&mut task.may_try);
         queue.calls = queue.calls - before + calls;
         let current = Arc::clone(&queue.current);
         drop(by_name);

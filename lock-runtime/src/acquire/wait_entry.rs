@@ -25,7 +25,7 @@ pub(crate) struct WaitEntry<'a> {
     outcome: Option<oneshot::Receiver<Outcome>>,
     /// The caller makes its first attempt to get the lock itself, instead of leaving it to the
     /// queue's background task.
-    tries_itself: bool,
+    pub(super) tries_itself: bool,
     /// True while this caller is counted in `WaitQueue::first_requests`.
     is_counted: bool,
 }
@@ -53,11 +53,6 @@ impl<'a> WaitEntry<'a> {
         Ok(position)
     }
 
-    /// Returns true if the caller must first try to acquire the lock by itself.
-    pub(crate) fn tries_itself(&self) -> bool {
-        self.tries_itself
-    }
-
     /// Ends the caller's own attempt, which found the lock held by `holder`. From now on, the
     /// queue's background task requests the lock for the caller.
     ///
@@ -68,19 +63,16 @@ impl<'a> WaitEntry<'a> {
         if let Some(holder) = &holder {
             self.waiter.busy_key.get_or_init(|| holder.key_index);
         }
-        self.wake(
-            self.acquirer
-                .waiters
-                .end_first_try(&self.waiter, self.acquirer.context())?,
-        );
+        let acquirer = self.acquirer;
+        self.wake(acquirer.waiters.end_first_try(&self.waiter, acquirer.context())?);
         self.end_first_request();
-        self.with_queue(|queue| queue.record_busy(holder.as_ref(), self.acquirer.clock().now()));
+        self.with_queue(|queue| queue.record_busy(holder.as_ref(), acquirer.clock().now()));
         Ok(())
     }
 
     fn end_first_request(&mut self) {
         if std::mem::take(&mut self.is_counted) {
-            self.with_queue(WaitQueue::end_first_request);
+            self.with_queue(|queue| queue.first_requests -= 1);
         }
     }
 
@@ -90,7 +82,7 @@ impl<'a> WaitEntry<'a> {
     pub(crate) async fn wait(mut self) -> Outcome {
         let (waiter, acquirer) = (Arc::clone(&self.waiter), self.acquirer);
         let (deadline, clock) = (waiter.deadline(), acquirer.clock());
-        let mut next = deadline.min(waiter.backend_deadline(waiter.started()));
+        let mut next = deadline.min(waiter.backend_deadline(waiter.started));
         loop {
             if let Some(outcome) = self.outcome_until(next).await {
                 return outcome;
@@ -104,12 +96,12 @@ impl<'a> WaitEntry<'a> {
             }
             // A call has separate timeouts for a held lock (`deadline`) and for an unavailable
             // backend. Fail now if requests have been failing for the whole backend timeout.
-            let missing_reply = self.with_queue(|queue| queue.missing_reply());
+            let missing_reply = self.with_queue(|queue| queue.missing_reply.clone());
             let backend_deadline = waiter.backend_deadline(missing_reply.as_ref().map_or(now, |(since, _)| *since));
             if let Some((_, reason)) = missing_reply
                 && now >= backend_deadline
             {
-                return Err(LockError::backend(Some(waiter.key().clone()), reason, None));
+                return Err(waiter.backend_error(reason));
             }
             next = deadline.min(backend_deadline);
         }
@@ -125,7 +117,9 @@ impl<'a> WaitEntry<'a> {
             // backend error. The latency of the server determines what counts as recent.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
-                return Err(task::no_reply_error(waiter.key()));
+                let reason =
+                    "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down";
+                return Err(waiter.backend_error(reason));
             }
         }
         let now = clock.now();
@@ -133,12 +127,8 @@ impl<'a> WaitEntry<'a> {
     }
 
     async fn outcome_until(&mut self, limit: BootInstant) -> Option<Outcome> {
-        let outcome = self
-            .acquirer
-            .background()
-            .timeout_at(limit, self.outcome.as_mut()?)
-            .await
-            .ok()?;
+        let receiver = self.outcome.as_mut()?;
+        let outcome = self.acquirer.background().timeout_at(limit, receiver).await.ok()?;
         self.outcome = None;
         // Receiving cannot fail, because `self.waiter` keeps the sender alive until it has sent the
         // outcome.

@@ -26,7 +26,7 @@ pub(super) struct WaitQueue {
     first_tries: bool,
     /// The number of semaphore callers that are making their first attempt themselves. They join
     /// `waiters` only if that attempt finds no free permit.
-    first_requests: u32,
+    pub(super) first_requests: u32,
     /// True if the lock has room for more holders even after the current batch has served all
     /// waiters. A new caller may then skip the queue.
     has_room: bool,
@@ -37,15 +37,21 @@ pub(super) struct WaitQueue {
     /// that arrived after a waiting writer. Without a limit, the task would resend the requests of
     /// all those readers after each writer, which takes quadratic time.
     batch_limit: Option<usize>,
-    position_delay: Duration,
+    /// How far to move the acquire task back in the server's wait queue: the latency of the last
+    /// batch's first refused request, or zero.
+    ///
+    /// A batch of readers that arrives late can rank behind a writer and be refused. The task must
+    /// then move behind that writer too. Otherwise only the task's own requests would be granted,
+    /// and readers would get the lock one at a time.
+    pub(super) position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
     holder: Option<(StoredLock, BootInstant)>,
     /// When the current series of failed requests began, and the reason for the latest failure.
     /// `None` if the last request got a reply.
-    missing_reply: Option<(BootInstant, String)>,
+    pub(super) missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
-    task: Option<Arc<Notify>>,
+    pub(super) task: Option<Arc<Notify>>,
     /// After a hand-off to the last waiter, that waiter's release waits until this guard is
     /// dropped. This gives the acquire task time to leave the backend's wait queue.
     awaited_release: Option<DropGuard>,
@@ -95,14 +101,6 @@ impl WaitQueue {
         (self.has_room || self.is_idle()) && !is_at_limit
     }
 
-    pub(super) fn begin_first_request(&mut self) {
-        self.first_requests += 1;
-    }
-
-    pub(super) fn end_first_request(&mut self) {
-        self.first_requests -= 1;
-    }
-
     pub(super) fn waiters(&self) -> impl ExactSizeIterator<Item = &Arc<Waiter>> {
         self.waiters.iter()
     }
@@ -131,11 +129,8 @@ impl WaitQueue {
             } else {
                 // A shared, semaphore or multi-key call joins the queue only after its own attempt.
                 // Those attempts can end in any order, so insert the call by its start time.
-                let earlier = self
-                    .waiters
-                    .iter()
-                    .rposition(|other| other.started() <= waiter.started());
-                earlier.map_or(0, |index| index + 1)
+                let is_earlier = |other: &Arc<Waiter>| other.started <= waiter.started;
+                self.waiters.iter().rposition(is_earlier).map_or(0, |index| index + 1)
             };
             self.waiters.insert(index, Arc::clone(waiter));
         }
@@ -159,7 +154,7 @@ impl WaitQueue {
         let goes_on = self.waiters.len() > 1;
         // If the waiter's request is in flight, wait for the reply. Under high contention, most
         // grants arrive around the waiter's timeout, and would otherwise be wasted.
-        let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
+        let is_in_batch = self.batch_end.is_some_and(|end| waiter.started <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
         }
@@ -212,18 +207,8 @@ impl WaitQueue {
         let batch: Vec<_> = others.take(room).cloned().collect();
         self.position_delay = Duration::ZERO;
         self.has_room = (1..room).contains(&batch.len());
-        self.batch_end = batch.iter().map(|waiter| waiter.started()).max();
+        self.batch_end = batch.iter().map(|waiter| waiter.started).max();
         batch
-    }
-
-    /// Returns how far to move the acquire task back in the server's wait queue: the latency of the
-    /// last batch's first refused request, or zero.
-    ///
-    /// A batch of readers that arrives late can rank behind a writer and be refused. The task must
-    /// then move behind that writer too. Otherwise only the task's own requests would be granted,
-    /// and readers would get the lock one at a time.
-    pub(super) fn position_delay(&self) -> Duration {
-        self.position_delay
     }
 
     /// Ends a batch of acquire requests and sets the size limit for the next batch. `admitted`
@@ -247,13 +232,8 @@ impl WaitQueue {
     ) -> Option<usize> {
         self.waiters.remove(self.index_of(waiter)?);
         (self.holder, self.missing_reply) = (Some((holder.clone(), now)), None);
-        Some(
-            self.waiters
-                .iter()
-                .filter(|other| !other.is_overdue())
-                .take(max)
-                .count(),
-        )
+        let in_time = self.waiters.iter().filter(|other| !other.is_overdue());
+        Some(in_time.take(max).count())
     }
 
     /// Removes and returns the first waiter if `can_use` accepts it. If that empties the queue,
@@ -268,10 +248,8 @@ impl WaitQueue {
         if !self.waiters.is_empty() || self.task.is_none() {
             return Some((waiter, None, Wake::Nobody));
         }
-        let released = self
-            .awaited_release
-            .take()
-            .map_or_else(CancellationToken::new, DropGuard::disarm);
+        let guard = self.awaited_release.take();
+        let released = guard.map_or_else(CancellationToken::new, DropGuard::disarm);
         self.awaited_release = Some(released.clone().drop_guard());
         Some((waiter, Some(released), self.wake_if(true)))
     }
@@ -287,10 +265,6 @@ impl WaitQueue {
         removed
     }
 
-    pub(super) fn task(&self) -> Option<Arc<Notify>> {
-        self.task.clone()
-    }
-
     pub(super) fn record_busy(&mut self, holder: Option<&StoredLock>, now: BootInstant) {
         self.busy_at = Some(now);
         self.holder = holder.map(|holder| (holder.clone(), now));
@@ -301,23 +275,11 @@ impl WaitQueue {
         reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
     }
 
-    pub(super) fn record_reply(&mut self) {
-        self.missing_reply = None;
-    }
-
-    pub(super) fn missing_reply(&self) -> Option<(BootInstant, String)> {
-        self.missing_reply.clone()
-    }
-
     /// Returns the last known holder, with its remaining ttl at `now`.
     pub(super) fn holder(&self, now: BootInstant) -> Option<StoredLock> {
-        let (holder, at) = self.holder.clone()?;
-        Some(StoredLock {
-            remaining: holder
-                .remaining
-                .map(|remaining| remaining.saturating_sub(now.since(at))),
-            ..holder
-        })
+        let (mut holder, at) = self.holder.clone()?;
+        holder.remaining = holder.remaining.map(|left| left.saturating_sub(now.since(at)));
+        Some(holder)
     }
 
     pub(super) fn is_busy_at(&self, now: BootInstant) -> bool {
@@ -332,7 +294,7 @@ impl WaitQueue {
         // The waiters are only almost sorted by start time, so a binary search gives just a guess.
         // Search outwards from there. Scanning from the front for every waiter would take quadratic
         // time.
-        let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
+        let guess = self.waiters.partition_point(|other| other.started < waiter.started);
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())
             .flat_map(|distance| [guess + distance, guess.wrapping_sub(distance + 1)])

@@ -90,26 +90,17 @@ impl WaitQueues {
     pub(super) fn join(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Option<Wake>, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
-        let mode = waiter.options.mode;
-        if let Some(queue) = by_name
-            .get_mut(waiter.queue_name())
-            .filter(|queue| !queue.may_try(mode))
-        {
+        let (name, mode) = (waiter.queue_name(), waiter.options.mode);
+        if let Some(queue) = by_name.get_mut(name).filter(|queue| !queue.may_try(mode)) {
             return Ok(Some(queue.push(Arc::clone(waiter))));
         }
         // An exclusive single-key call takes the first place in the queue now, so that later
         // callers wait behind it. Other calls join the queue only if their own attempt finds the
         // lock held.
         if waiter.is_plain() {
-            by_name.insert(
-                waiter.queue_name().to_owned(),
-                WaitQueue::with_first(Arc::clone(waiter)),
-            );
+            by_name.insert(name.to_owned(), WaitQueue::with_first(Arc::clone(waiter)));
         } else if let LockMode::Permits(_) = mode {
-            by_name
-                .entry(waiter.queue_name().to_owned())
-                .or_default()
-                .begin_first_request();
+            by_name.entry(name.to_owned()).or_default().first_requests += 1;
         }
         Ok(None)
     }
@@ -122,10 +113,8 @@ impl WaitQueues {
     pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
-        Ok(by_name
-            .entry(waiter.queue_name().to_owned())
-            .or_default()
-            .end_first_try(waiter))
+        let queue = by_name.entry(waiter.queue_name().to_owned()).or_default();
+        Ok(queue.end_first_try(waiter))
     }
 
     /// Fails the waiters that may no longer acquire locks during a shutdown.
@@ -133,7 +122,7 @@ impl WaitQueues {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
             let is_closed = |waiter: &Waiter| context.is_closed_to(waiter.options.caller);
-            let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task()));
+            let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task.clone()));
             for waiter in refused {
                 waiter.finish(Err(waiter.shut_down_error()));
             }
@@ -164,7 +153,7 @@ impl HandOff for WaitQueues {
         // Hand off only to callers that started before the grant. If the server has since lost the
         // lock, a newer caller may have seen another holder's larger fencing token, and must not
         // get a smaller one.
-        let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
+        let was_there = |waiter: &Waiter| waiter.started.plus(HAND_OFF_PERIOD) <= until;
         // The lock's value on the server tells operators whether the holder is a leader or has
         // `hold_at_least`. A hand-off does not update that value, so it must be correct for the
         // waiter too.
@@ -187,7 +176,7 @@ impl HandOff for WaitQueues {
             .min(now.plus(remaining / 4));
         let grant = NewLease {
             claim: lease.claim.clone(),
-            fence: Fence::from(lease.fence().get() + 1),
+            fence: Fence::from(lease.fence.get() + 1),
             deadline: lease.deadline(),
             next_renewal,
             granted_at: now,

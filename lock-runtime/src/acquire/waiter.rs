@@ -27,7 +27,7 @@ pub(crate) struct Waiter {
     /// The index in `keys` of the lock that was held when the caller made its first attempt.
     pub(crate) busy_key: OnceLock<usize>,
     pub(crate) telemetry: Telemetry,
-    started: BootInstant,
+    pub(crate) started: BootInstant,
     /// The caller has timed out, and only waits for the reply to its final attempt.
     overdue: AtomicBool,
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
@@ -79,29 +79,22 @@ impl Waiter {
         self.overdue.load(Ordering::Acquire)
     }
 
-    pub(crate) fn started(&self) -> BootInstant {
-        self.started
-    }
-
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
         LockError::held_by(&self.keys, now.since(self.started), holder)
     }
 
     pub(crate) fn shut_down_error(&self) -> LockError {
-        LockError::ShutDown {
-            key: Some(self.key().clone()),
-        }
+        super::shut_down_error(self.key())
+    }
+
+    pub(crate) fn backend_error(&self, reason: impl Into<String>) -> LockError {
+        LockError::backend(Some(self.key().clone()), reason, None)
     }
 
     /// Starts the lease and wakes the caller. If the caller was cancelled, the lease is released
     /// immediately.
     pub(crate) fn grant(&self, grant: NewLease, active_leases: &Arc<ActiveLeases>) {
-        let waited = || grant.granted_at.since(self.started);
-        let telemetry = self
-            .telemetry
-            .granted(self.key(), &active_leases.context.owner, grant.fence, waited);
-        let options = &self.options;
-        let handle = LeaseHandle::start(active_leases, grant, options.lease, options.caller, telemetry);
+        let handle = LeaseHandle::start(active_leases, grant, &self.options, &self.telemetry, self.started);
         self.finish(handle.ok_or_else(|| self.shut_down_error()));
     }
 

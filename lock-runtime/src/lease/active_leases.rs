@@ -81,7 +81,7 @@ impl ActiveLeases {
 
     /// Returns the fencing token of the lease with this owner token.
     pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
-        let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence());
+        let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence);
         self.timer.inner.find_map(fence)
     }
 
@@ -113,11 +113,10 @@ impl ActiveLeases {
             release::start(lease, &self.background, lost)
         };
         lease.release_started();
-        lease.metrics.released(|| lease.held_until_release(), end, lost);
+        let held = || lease.held_until_release();
+        lease.metrics.released(held, end, lost);
         // Log last, so that a panic in the tracing subscriber cannot prevent the release.
-        lease
-            .telemetry
-            .released(lease.key(), || lease.held_until_release(), lost);
+        lease.telemetry.released(lease.key(), held, lost);
         Some(pending)
     }
 }

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::background::clock::BootInstant;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release::{self, PendingRelease};
 use crate::lease::state::{LeaseInner, NewLease};
-use crate::options::{Caller, LeaseOptions, StoppedBy};
+use crate::options::{ResolvedOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
@@ -62,22 +63,25 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If the manager is shutting down and no
-    /// longer accepts this kind of `caller`, releases the lease and returns `None`.
+    /// Creates the lease for a grant to a call that began at `started`, and starts renewing it. If
+    /// the manager is shutting down and no longer accepts the caller, releases the lease and
+    /// returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
-        options: LeaseOptions,
-        caller: Caller,
-        telemetry: Telemetry,
+        options: &ResolvedOptions,
+        telemetry: &Telemetry,
+        started: BootInstant,
     ) -> Option<Self> {
         let (context, clock) = (Arc::clone(&active_leases.context), active_leases.background.clock);
-        let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
+        let waited = || grant.granted_at.since(started);
+        let telemetry = telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited);
+        let lease = Arc::new(LeaseInner::new(grant, options.lease, context, clock, telemetry));
         let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
         // A shutdown ends only the leases that `watch` has registered. If it began before the line
         // above, it may have missed this lease, so end the lease here.
-        if lease.context.is_closed_to(caller) {
+        if lease.context.is_closed_to(options.caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
         }
@@ -158,11 +162,9 @@ impl Drop for LeaseHandle {
         // cancellation or a panic, this starts the release, which continues in the background.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
-        let LeaseOptions {
-            function, stopped_by, ..
-        } = lease.options;
+        let function = lease.options.function;
         if is_cancelled
-            && stopped_by == StoppedBy::Caller
+            && lease.options.stopped_by == StoppedBy::Caller
             && lease.context.must_report_cancelled(lease.clock.now(), function)
         {
             lease.telemetry.cancelled(lease.key(), function);

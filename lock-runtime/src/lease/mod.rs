@@ -74,7 +74,7 @@ impl Lease {
     /// Returns the fencing token of this lease. Send it with every write that the lock protects.
     #[must_use]
     pub fn fence(&self) -> Fence {
-        self.inner().fence()
+        self.inner().fence
     }
 
     /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
@@ -134,7 +134,7 @@ impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lease")
             .field("key", self.inner().key())
-            .field("fence", &self.inner().fence())
+            .field("fence", &self.inner().fence)
             .field("state", &self.inner().state())
             .finish_non_exhaustive()
     }

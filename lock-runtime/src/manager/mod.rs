@@ -33,6 +33,7 @@ use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
+use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller};
@@ -167,20 +168,14 @@ impl LockManager {
     }
 
     fn own_fence(&self, token: Uuid) -> Option<Fence> {
-        let acquirers = self.0.acquirers().into_iter();
-        acquirers
-            .filter_map(|acquirer| acquirer.active_leases.fence_of(token))
-            .next()
+        let mut acquirers = self.0.acquirers().into_iter();
+        acquirers.find_map(|acquirer| acquirer.active_leases.fence_of(token))
     }
 
     /// Maps the owner tokens of this manager's leases to their fencing tokens.
     fn own_fences(&self) -> HashMap<Uuid, Fence> {
-        let leases = self
-            .0
-            .acquirers()
-            .into_iter()
-            .flat_map(|acquirer| acquirer.active_leases.all());
-        leases.map(|lease| (lease.claim.value.token, lease.fence())).collect()
+        let leases = self.0.leases();
+        leases.map(|lease| (lease.claim.value.token, lease.fence)).collect()
     }
 
     /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock
@@ -196,8 +191,7 @@ impl LockManager {
     ///
     /// As for [`inspect`](Self::inspect).
     pub async fn force_release(&self, key: impl Into<Key>) -> Result<bool, LockError> {
-        let key = key.into();
-        self.force_release_from(key, None).await
+        self.force_release_from(key.into(), None).await
     }
 
     /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that
@@ -314,7 +308,7 @@ impl LockManager {
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
-            let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.active_leases.background.clock.reader());
+            let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.clock().reader());
             let outcome = tokio::select! {
                 biased;
                 Some(reason) = OptionFuture::from(result) => {
@@ -323,11 +317,8 @@ impl LockManager {
                 }
                 outcome = acquirer.acquire(&keys, &resolved) => outcome,
             };
-            metrics.finish(
-                outcome
-                    .as_ref()
-                    .map(|handle| handle.inner().granted_at().since_origin()),
-            );
+            let granted_at = |handle: &LeaseHandle| handle.inner().granted_at.since_origin();
+            metrics.finish(outcome.as_ref().map(granted_at));
             match &outcome {
                 Ok(handle) => handle.inner().enter_shield(),
                 Err(error) => telemetry::conflict(error, manager.context.redact_keys),
@@ -384,7 +375,7 @@ impl ManagerInner {
     /// Returns the runtime for background tasks, and starts it if necessary. `key` is only used in
     /// error messages.
     pub(crate) fn background(&self, key: &Key) -> Result<Arc<BackgroundRuntime>, LockError> {
-        Ok(self.acquirer(key)?.active_leases.background.clone())
+        Ok(self.acquirer(key)?.background().clone())
     }
 
     /// Returns the [`Acquirer`], and starts the background thread if necessary. A test runtime with
@@ -396,15 +387,13 @@ impl ManagerInner {
             ClockSource::PausedOrReal => Clock::for_caller() == Clock::Paused,
             ClockSource::Simulated => true,
         };
+        let new = |background| Acquirer::new(Arc::clone(&self.context), Arc::new(background));
         if is_on_caller_runtime && let Ok(handle) = Handle::try_current() {
             let mut acquirers = self.on_caller_runtimes.lock();
-            let new = |handle| {
-                let background = BackgroundRuntime::on_caller_runtime(handle);
-                Acquirer::new(Arc::clone(&self.context), Arc::new(background))
-            };
-            return Ok(Cow::Owned(
-                acquirers.entry(handle.id()).or_insert_with(|| new(handle)).clone(),
-            ));
+            let acquirer = acquirers
+                .entry(handle.id())
+                .or_insert_with(|| new(BackgroundRuntime::on_caller_runtime(handle)));
+            return Ok(Cow::Owned(acquirer.clone()));
         }
         if let Some(acquirer) = self.background.get() {
             return Ok(Cow::Borrowed(acquirer));
@@ -417,18 +406,18 @@ impl ManagerInner {
             )
         })?;
         // Two callers may race here. The loser's runtime is dropped, which stops its thread.
-        let new = || Acquirer::new(Arc::clone(&self.context), Arc::new(background));
-        Ok(Cow::Borrowed(self.background.get_or_init(new)))
+        Ok(Cow::Borrowed(self.background.get_or_init(|| new(background))))
     }
 
     fn acquirers(&self) -> Vec<Acquirer> {
         let paused = self.on_caller_runtimes.lock();
-        self.background
-            .get()
-            .into_iter()
-            .chain(paused.values())
-            .cloned()
-            .collect()
+        let real = self.background.get().into_iter();
+        real.chain(paused.values()).cloned().collect()
+    }
+
+    fn leases(&self) -> impl Iterator<Item = Arc<LeaseInner>> {
+        let acquirers = self.acquirers().into_iter();
+        acquirers.flat_map(|acquirer| acquirer.active_leases.all())
     }
 }
 
@@ -445,15 +434,14 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     // Refuse only calls from outside a locked body. A running body may need more locks to finish.
     close_to(manager, Caller::Outside);
     let context = &manager.context;
-    for tracker in [&context.pending_acquires, &context.releases] {
-        tracker.close();
-    }
+    context.pending_acquires.close();
+    context.releases.close();
     let work = wait_and_release(Arc::clone(manager), grace);
     match manager.background.get() {
         // Wait on the background runtime, because the caller's clock may be paused, which would
         // make the timeouts fire at once.
         Some(acquirer) => {
-            if let Err(error) = acquirer.active_leases.background.spawn(work).await {
+            if let Err(error) = acquirer.background().spawn(work).await {
                 // The task was cancelled because a concurrent `shutdown` call stopped the
                 // background thread. That call has already released the locks.
                 tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
@@ -510,19 +498,15 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
         context.releases.wait().await;
         context.capabilities.releases.finish(&context.last_deletion).await;
     });
-    if timeout_at(began + LAST_DELETION_AFTER, releases.as_mut())
-        .await
-        .is_err()
-    {
+    let finished = timeout_at(began + LAST_DELETION_AFTER, releases.as_mut()).await;
+    if finished.is_err() {
         context.last_deletion.cancel();
         let _ = timeout_at(began + RELEASE_TIMEOUT, releases).await;
     }
 }
 
 fn mark_all_lost(manager: &ManagerInner) {
-    for acquirer in manager.acquirers() {
-        for lease in acquirer.active_leases.all() {
-            lease.mark_lost(LostReason::Shutdown);
-        }
+    for lease in manager.leases() {
+        lease.mark_lost(LostReason::Shutdown);
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::{AcquireTask, Acquisition};
+use super::{AcquireTask, Acquisition, stored_lock};
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim};
 use crate::acquire::wait_queues::{FENCES_PER_GRANT, hand_off_budget};
 use crate::acquire::waiter::Waiter;
 use crate::backend::{AcquireRequest, Claim};
 use crate::background::clock::BootInstant;
-use crate::holder::{LongHold, StoredLock};
+use crate::holder::LongHold;
 use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
@@ -49,10 +49,8 @@ impl Acquisition<'_> {
         if let Some(turn) = self.turn.as_ref().filter(|turn| turn.has_come()) {
             turn.let_others_try(room);
         }
-        let Some(first) = self
-            .receiver()
-            .or_else(|| self.is_shared().then(|| Arc::clone(&self.waiter)))
-        else {
+        let own_reader = || self.is_shared().then(|| Arc::clone(&self.waiter));
+        let Some(first) = self.receiver().or_else(own_reader) else {
             return Break(());
         };
         let batch = task.with_queue(|queue| queue.begin_batch(&first, room));
@@ -66,18 +64,10 @@ impl Acquisition<'_> {
         // overtake the batch.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
-        let _arrived_or_slow = task
-            .acquirer
-            .background()
-            .timeout_at(limit, replies.as_mut().peek())
-            .await;
-        let flow = self.grant_to_first(
-            Granted {
-                granted_at: task.now(),
-                ..granted
-            },
-            Grant::InBatch,
-        );
+        let first_reply = replies.as_mut().peek();
+        let _arrived_or_slow = task.acquirer.background().timeout_at(limit, first_reply).await;
+        let granted_at = task.now();
+        let flow = self.grant_to_first(Granted { granted_at, ..granted }, Grant::InBatch);
         let (mut admitted, mut refused_after) = (0, None);
         while let Some((waiter, claim, reply)) = replies.next().await {
             admitted += usize::from(reply.is_ok());
@@ -112,15 +102,11 @@ impl Acquisition<'_> {
     /// lock, only the reader for which the claim was created may receive it. Giving it to a later
     /// reader could let that reader overtake a waiting writer.
     pub(super) fn receiver(&self) -> Option<Arc<Waiter>> {
-        self.task.with_queue(|queue| {
-            if self.is_shared() {
-                return queue
-                    .waiters()
-                    .find(|waiter| Arc::ptr_eq(waiter, &self.waiter))
-                    .cloned();
-            }
-            queue.first()
-        })
+        if !self.is_shared() {
+            return self.task.with_queue(|queue| queue.first());
+        }
+        let is_own = |waiter: &&Arc<Waiter>| Arc::ptr_eq(waiter, &self.waiter);
+        self.task.with_queue(|queue| queue.waiters().find(is_own).cloned())
     }
 
     /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the
@@ -164,7 +150,7 @@ impl AcquireTask {
     async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
         let claim = new_claim(self.acquirer.context(), waiter.keys.clone(), &waiter.options, false);
         let request = AcquireRequest {
-            waited: self.now().since(waiter.started()),
+            waited: self.now().since(waiter.started),
             ..AcquireRequest::new(waiter.options.lease.ttl)
         };
         let mut attempt = Attempt::new(&self.acquirer, Caller::InBody);
@@ -182,12 +168,7 @@ impl AcquireTask {
             let soon = now.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
             lease.next_renewal = lease.next_renewal.min(soon);
         }
-        let holder = StoredLock {
-            value: claim.value.text(),
-            remaining: Some(remaining),
-            key_index: 0,
-            tie: None,
-        };
+        let holder = stored_lock(claim, remaining);
         let Some(others) = self.with_queue(|queue| queue.take(waiter, &holder, now, FENCES_PER_GRANT as usize)) else {
             return false;
         };

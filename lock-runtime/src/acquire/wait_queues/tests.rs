@@ -51,7 +51,7 @@ async fn callers(
         let (manager, log, options) = (Arc::clone(manager), Arc::clone(&log), *options);
         callers.push(tokio::spawn(async move {
             let mut handle = acquire(&manager, &options).await.unwrap();
-            log.lock().unwrap().push((number, handle.inner().fence().get()));
+            log.lock().unwrap().push((number, handle.inner().fence.get()));
             sleep(held_for).await;
             if let Some(pending) = handle.release() {
                 pending.wait().await;
@@ -97,7 +97,7 @@ async fn a_lease_is_handed_to_those_only_who_waited_at_its_grant() {
     assert_eq!(log.lock().unwrap().len(), 1);
     let late = Arc::clone(&locks.0);
     waiting.push(tokio::spawn(async move {
-        let fence = acquire(&late, &options()).await.unwrap().inner().fence().get();
+        let fence = acquire(&late, &options()).await.unwrap().inner().fence.get();
         let log = log.lock().unwrap();
         assert!(log.len() == 2 && fence > log[1].1 + 1, "{fence} after {log:?}");
     }));
@@ -232,10 +232,10 @@ async fn a_first_caller_that_is_not_polled_blocks_no_other_caller() {
     let mut not_polled = Box::pin(acquire(&manager, &not_polled));
     assert!(futures_util::poll!(not_polled.as_mut()).is_pending());
     let second = timeout(ms(200), acquire(&manager, &options())).await.unwrap().unwrap();
-    assert_eq!(second.inner().fence().get(), 70);
+    assert_eq!(second.inner().fence.get(), 70);
     drop(second);
     let first = not_polled.await.unwrap();
-    assert_eq!(first.inner().fence().get(), 80, "{:?}", backend.requests());
+    assert_eq!(first.inner().fence.get(), 80, "{:?}", backend.requests());
     let releases = backend.requests();
     assert!(
         matches!(releases[..], [.., Request::Release(_), Request::Acquire(_)]),
@@ -268,7 +268,7 @@ async fn a_waiter_gets_its_lease_although_a_subscriber_panics() {
         .manager();
     let _listening = tracing::subscriber::set_default(Panics);
     let handle = acquire(&manager, &options()).await.unwrap();
-    assert_eq!(handle.inner().fence().get(), 70);
+    assert_eq!(handle.inner().fence.get(), 70);
     assert!(manager.acquirer(&Key::from("k")).unwrap().active_leases.all().len() == 1);
 }
 

@@ -4,7 +4,7 @@
 //! *reported* by [`LeaseInner::report_loss`], which wakes the body and writes a log line.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
@@ -47,7 +47,7 @@ impl LeaseState {
 /// timer that renews it.
 pub(crate) struct LeaseInner {
     pub(crate) claim: Claim,
-    fence: Fence,
+    pub(crate) fence: Fence,
     pub(crate) options: LeaseOptions,
     pub(crate) context: Arc<ManagerContext>,
     pub(crate) clock: Clock,
@@ -55,7 +55,7 @@ pub(crate) struct LeaseInner {
     pub(crate) metrics: HoldMetrics,
     /// The time at which this lease was granted. `hold_at_least` and `max_hold` are measured from
     /// this time.
-    granted_at: BootInstant,
+    pub(crate) granted_at: BootInstant,
     pub(crate) hand_offs: HandOffBudget,
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
@@ -167,23 +167,15 @@ impl LeaseInner {
         }
     }
 
-    pub(crate) fn fence(&self) -> Fence {
-        self.fence
-    }
-
     pub(crate) fn key(&self) -> &Key {
         self.claim.key()
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock()
     }
 
     /// Returns the current state. If the deadline has passed, the state becomes `Lost`, but no task
     /// is woken and nothing is logged. The renewal task calls [`report_loss`](Self::report_loss)
     /// for that.
     pub(crate) fn state(&self) -> LeaseState {
-        self.progress().state_at(self.clock.now())
+        self.progress.lock().state_at(self.clock.now())
     }
 
     pub(crate) fn loss(&self) -> Option<LostReason> {
@@ -196,7 +188,7 @@ impl LeaseInner {
     /// loss, because the work is already done.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if self.handles.load(Ordering::Acquire) == 1 {
             progress.finished_at = Some(now);
         }
@@ -206,26 +198,22 @@ impl LeaseInner {
     /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
     /// already recorded.
     pub(crate) fn recorded_loss(&self) -> Option<LostReason> {
-        self.progress().state.loss()
+        self.progress.lock().state.loss()
     }
 
     /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it is not
     /// valid any more.
     pub(crate) fn remaining(&self) -> Duration {
         let now = self.clock.now();
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         match progress.state_at(now) {
             LeaseState::Held => progress.deadline.min(progress.max_end).since(now),
             LeaseState::Lost(_) | LeaseState::Ended => Duration::ZERO,
         }
     }
 
-    pub(crate) fn granted_at(&self) -> BootInstant {
-        self.granted_at
-    }
-
     pub(crate) fn held_until_release(&self) -> Duration {
-        let finished_at = self.progress().finished_at;
+        let finished_at = self.progress.lock().finished_at;
         finished_at.unwrap_or_else(|| self.clock.now()).since(self.granted_at)
     }
 
@@ -247,7 +235,7 @@ impl LeaseInner {
     /// held.
     pub(crate) fn enter_shield(&self) {
         if let Some(token) = self.shield_token() {
-            let mut progress = self.progress();
+            let mut progress = self.progress.lock();
             if progress.held.is_some() {
                 progress.shield = Some(token);
             }
@@ -261,10 +249,8 @@ impl LeaseInner {
     /// Returns how much longer `hold_at_least` keeps the lock held, if at all. Returns `None` if no
     /// body ran: keeping the lock would make other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
-        let min_hold = self
-            .options
-            .hold_at_least
-            .filter(|_| self.is_used.load(Ordering::Acquire))?;
+        let is_used = || self.is_used.load(Ordering::Acquire);
+        let min_hold = self.options.hold_at_least.filter(|_| is_used())?;
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
@@ -276,14 +262,14 @@ impl LeaseInner {
     }
 
     pub(crate) fn mark_lost(&self, reason: LostReason) {
-        self.progress().record_loss(reason);
+        self.progress.lock().record_loss(reason);
         self.report_loss();
     }
 
     /// Reports a recorded loss, at most once. This wakes the body and all tasks that wait for the
     /// loss, and writes a log line.
     pub(crate) fn report_loss(&self) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         let Some(reason) = progress.state.loss() else {
             return;
         };
@@ -297,13 +283,13 @@ impl LeaseInner {
         self.lost.notify_waiters();
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
-        self.telemetry.lost(self.key(), self.fence(), reason, self.held_for());
+        self.telemetry.lost(self.key(), self.fence, reason, self.held_for());
     }
 
     /// Marks the lease as released, which ends renewals. Returns true only for the first caller,
     /// who must then release the lock.
     pub(crate) fn start_release(&self) -> bool {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if std::mem::replace(&mut progress.is_released, true) {
             return false;
         }
@@ -323,7 +309,7 @@ impl LeaseInner {
     /// release has been added to `context.releases`. Otherwise the shutdown could see neither the
     /// lease nor its release, and stop the background thread too early.
     pub(crate) fn release_started(&self) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
         drop(progress);
         drop(tokens);
@@ -331,7 +317,7 @@ impl LeaseInner {
 
     /// Returns when the renewal task must next check this lease.
     pub(crate) fn next_event(&self) -> BootInstant {
-        let progress = self.progress();
+        let progress = self.progress.lock();
         match progress.state {
             LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
             LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
@@ -342,7 +328,7 @@ impl LeaseInner {
     }
 
     pub(crate) fn is_released(&self) -> bool {
-        self.progress().is_released
+        self.progress.lock().is_released
     }
 
     /// Returns the earliest time at which the server may have last granted or renewed the lease:
@@ -352,7 +338,7 @@ impl LeaseInner {
     }
 
     pub(crate) fn deadline(&self) -> BootInstant {
-        self.progress().deadline
+        self.progress.lock().deadline
     }
 }
 
@@ -415,7 +401,7 @@ impl LeaseInner {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
             (period / 10).min(self.context.capabilities.renewal_window())
         });
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.state_at(now) != LeaseState::Held {
             drop(progress);
             self.report_loss();
@@ -430,26 +416,16 @@ impl LeaseInner {
         let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
         drop(progress);
         let late = now.since(planned);
-        if late > self.options.ttl / 10 {
-            self.warn_late(now, late);
+        if late > self.options.ttl / 10 && self.context.late_renewals.lock().is_due(now) {
+            let held = self.context.held_leases.len();
+            self.telemetry.renewal_late(self.key(), late, held);
         }
         true
     }
 
-    fn warn_late(&self, now: BootInstant, late: Duration) {
-        let is_due = {
-            let mut throttle = self.context.late_renewals.lock();
-            throttle.is_due(now)
-        };
-        if is_due {
-            let held = self.context.held_leases.len();
-            self.telemetry.renewal_late(self.key(), late, held);
-        }
-    }
-
     pub(crate) fn renew_now(&self, now: BootInstant) {
         if self.options.renew_every.is_some() {
-            self.progress().schedule_renewal(now);
+            self.progress.lock().schedule_renewal(now);
         }
     }
 
@@ -462,7 +438,7 @@ impl LeaseInner {
     }
 
     pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.is_released {
             // Ignore the reply. If the release reached the server first, the renewal found no lock,
             // and that must not be reported as a loss.
@@ -470,15 +446,15 @@ impl LeaseInner {
         }
         // A reply after the deadline is too late: the lease is lost already.
         let is_held = progress.state_at(now) == LeaseState::Held;
-        let (mut renewed, mut margin) = (false, Duration::ZERO);
+        let mut renewed_with_margin = None;
         match reply {
             Ok(Renewed::Extended) if is_held => {
-                margin = progress.deadline.since(now);
+                renewed_with_margin = Some(progress.deadline.since(now));
                 // Never move the deadline back: the reply to a later renewal may have arrived
                 // first.
                 progress.deadline = progress.deadline.max(deadline(sent, self.options.ttl));
                 progress.schedule_renewal(next_renewal(sent, &self.options));
-                renewed = true;
+                progress.failing = None;
             }
             Ok(Renewed::Extended) => {}
             Ok(Renewed::Missing) => progress.record_loss(LostReason::Missing),
@@ -495,13 +471,10 @@ impl LeaseInner {
                 }
             }
         }
-        if renewed {
-            progress.failing = None;
-        }
         drop(progress);
-        if renewed {
+        if let Some(margin) = renewed_with_margin {
             self.metrics.renewed(margin);
-            self.telemetry.renewed(self.key(), self.fence());
+            self.telemetry.renewed(self.key(), self.fence);
         }
         self.report_loss();
     }
@@ -509,7 +482,7 @@ impl LeaseInner {
     /// Ends a renewal. If it got no reply, the next renewal is due immediately.
     pub(crate) fn end_renewal(&self) {
         let now = self.clock.now();
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.next_renewal == BootInstant::NEVER && self.options.renew_every.is_some() {
             progress.next_renewal = now;
         }
@@ -519,7 +492,7 @@ impl LeaseInner {
     /// Returns when the next holder must renew at the latest after a hand-off. A renewal in flight
     /// extends only the old holder's lease, so the next holder must then renew at once.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
-        let progress = self.progress();
+        let progress = self.progress.lock();
         if progress.is_renewing {
             now
         } else {
