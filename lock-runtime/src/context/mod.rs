@@ -124,10 +124,7 @@ impl ManagerContext {
     /// Logs, with rate limiting, that two callers of one lock use different numbers of semaphore
     /// permits.
     pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
-        let mut throttle = self.differing_permits.lock();
-        let is_due = throttle.is_due(now);
-        drop(throttle);
-        if is_due {
+        if self.differing_permits.lock().is_due(now) {
             telemetry::permits_differ(key, self.redact_keys, permits, others);
         }
     }

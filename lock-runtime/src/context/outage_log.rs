@@ -141,9 +141,7 @@ impl FailureGuard {
 
 impl Drop for FailureGuard {
     fn drop(&mut self) {
-        self.context
-            .outage
-            .count(self.operation)
-            .fetch_sub(1, Ordering::Relaxed);
+        let count = self.context.outage.count(self.operation);
+        count.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -73,13 +73,8 @@ impl ResultWaiters {
 
     /// Passes a cached result to the calls that wait for it.
     pub(crate) fn publish(&self, name: &str, read: Read, record: &str) {
-        let Some(found) = self
-            .state
-            .lock()
-            .by_name
-            .get(name)
-            .map(|subscribers| subscribers.found.clone())
-        else {
+        let sender = |subscribers: &Subscribers| subscribers.found.clone();
+        let Some(found) = self.state.lock().by_name.get(name).map(sender) else {
             return;
         };
         found.send_if_modified(|found| {

@@ -38,15 +38,8 @@ pub struct ResultCodec<R> {
     pub(crate) read_back: ReadBack,
 }
 
-enum Found {
-    /// The call holds the lock and no result is cached, so the body runs.
-    Lock(LeaseHandle),
-    /// The call returns this cached result.
-    Record(String),
-}
-
 enum NotAcquired {
-    /// A cached result was found while the call waited for the lock.
+    /// The call returns this cached result.
     Record(String),
     Error(LockError),
 }
@@ -71,13 +64,10 @@ impl LockManager {
         let results = self.0.context.capabilities.results(&key)?;
         let schedules = self.0.context.capabilities.schedules(&key)?;
         self.request(key, async |name| {
-            let (result, success) = (
-                results.forget(name, INSPECT_TIMEOUT),
-                schedules.forget(name, INSPECT_TIMEOUT),
-            );
-            try_join(result, success)
-                .await
-                .map(|(result, success)| result || success)
+            let result = results.forget(name, INSPECT_TIMEOUT);
+            let success = schedules.forget(name, INSPECT_TIMEOUT);
+            let (result, success) = try_join(result, success).await?;
+            Ok(result || success)
         })
         .await
     }
@@ -116,9 +106,10 @@ impl LockManager {
         check_once(&key, spec.ttl)?;
         let background = self.0.background(&key)?;
         let started = background.clock.now();
-        let lease = match self.find_or_acquire(&key, options, &background).await? {
-            Found::Lock(granted) => handle.insert(granted).lease().clone(),
-            Found::Record(record) => {
+        let lease = match self.find_or_acquire(&key, options, &background).await {
+            Ok(granted) => handle.insert(granted).lease().clone(),
+            Err(NotAcquired::Error(error)) => return Err(error),
+            Err(NotAcquired::Record(record)) => {
                 LockMetrics::new(options.site).not_acquired("remembered", background.clock.now().since(started));
                 return spec.read(&key, &record, result_codec.read).map(Ok);
             }
@@ -155,24 +146,20 @@ impl LockManager {
         if let Some(permit) = limit.try_pass() {
             return Ok((Some(permit), Duration::ZERO));
         }
-        let clock = acquirer.active_leases.background.clock;
+        let clock = acquirer.clock();
         let started = clock.now();
-        let permit = Box::pin(unconstrained(acquirer.pass_limit(
-            Arc::clone(limit),
-            key,
-            wait,
-            started,
-        )))
-        .await?;
+        let passed = acquirer.pass_limit(Arc::clone(limit), key, wait, started);
+        let permit = Box::pin(unconstrained(passed)).await?;
         Ok((permit, clock.now().since(started)))
     }
 
+    /// Returns the lease only if no result is cached.
     async fn find_or_acquire(
         &self,
         key: &Key,
         options: &CallOptions,
         background: &Arc<BackgroundRuntime>,
-    ) -> Result<Found, LockError> {
+    ) -> Result<LeaseHandle, NotAcquired> {
         let results = self.0.context.capabilities.results(key)?;
         let wait = self.0.context.resolve_options(options, key)?.wait;
         let (context, mut named) = (&self.0.context, key.clone());
@@ -181,7 +168,7 @@ impl LockManager {
         let (permit, mut delay) = self.permit_to_read(&named, wait).await?;
         let waiter = context.result_waiters.subscribe(named.name());
         if context.is_closed_to(Caller::InBody) {
-            return Err(LockError::ShutDown { key: Some(key.clone()) });
+            return Err(LockError::ShutDown { key: Some(key.clone()) }.into());
         }
         let (store, name) = (Arc::clone(results), named.name().to_owned());
         let mut first_read = Box::pin(unconstrained(async move {
@@ -190,19 +177,15 @@ impl LockManager {
         }));
         let patience = Deadline::after(background, background.latency.at_least(FIRST_READ_TIMEOUT));
         let mut slow_read = match patience.limit(&mut first_read).await {
-            Ok(Some(record)) => return Ok(Found::Record(record)),
+            Ok(Some(record)) => return Err(NotAcquired::Record(record)),
             Ok(None) => None,
             Err(_) => Some(first_read),
         };
-        let deadline = Deadline::after(
-            background,
-            wait.backend.unwrap_or(INSPECT_TIMEOUT).saturating_sub(delay),
-        );
+        let time = wait.backend.unwrap_or(INSPECT_TIMEOUT).saturating_sub(delay);
+        let deadline = Deadline::after(background, time);
         let timeout = || {
-            deadline
-                .left()
-                .min(INSPECT_TIMEOUT)
-                .max(background.latency.at_least(FIRST_READ_TIMEOUT))
+            let shortest = background.latency.at_least(FIRST_READ_TIMEOUT);
+            deadline.left().min(INSPECT_TIMEOUT).max(shortest)
         };
         let mut options = *options;
         loop {
@@ -217,33 +200,25 @@ impl LockManager {
             let acquire = self.acquire_unless(key.clone().into(), &options, std::mem::take(&mut delay), Some(found));
             let mut handle = match acquire.await {
                 Ok(handle) => handle,
-                Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {
                     // Check the cache before reporting a conflict: the holder may have just
                     // succeeded.
-                    let record = self
-                        .request(key.clone(), async |name| {
-                            Ok(results.load_after_acquire(name, timeout()).await)
-                        })
-                        .await?;
-                    return record.ok().flatten().map(Found::Record).ok_or(error);
+                    let load = async |name: &str| Ok(results.load_after_acquire(name, timeout()).await);
+                    let record = self.request(key.clone(), load).await?;
+                    return Err(record.ok().flatten().map_or(error.into(), NotAcquired::Record));
                 }
-                Err(NotAcquired::Error(error)) => return Err(error),
+                Err(other) => return Err(other),
             };
             // Read the cache again, because the previous holder may have just succeeded. If the
             // read fails, retry it without releasing the lock: other replicas may have skipped
             // their calls because this call holds the lock, so it must do the work.
-            let (look, read) = (
-                Deadline::after(background, timeout()),
-                context.result_waiters.begin_read(),
-            );
-            let record = retry(&look, if_transient(), || {
-                results.load_after_acquire(named.name(), look.left())
-            })
-            .await;
+            let look = Deadline::after(background, timeout());
+            let read = context.result_waiters.begin_read();
+            let load = || results.load_after_acquire(named.name(), look.left());
+            let record = retry(&look, if_transient(), load).await;
             let lost = handle.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
-                return Ok(Found::Lock(handle));
+                return Ok(handle);
             }
             if let Ok(Some(record)) = &record {
                 context.result_waiters.publish(named.name(), read, record);
@@ -253,11 +228,13 @@ impl LockManager {
             }
             let left = deadline.left();
             match record {
-                Ok(Some(record)) => return Ok(Found::Record(record)),
-                Err(failure) if failure.kind.is_final() || left.is_zero() => return Err(failure.into_lock_error(key)),
+                Ok(Some(record)) => return Err(NotAcquired::Record(record)),
+                Err(failure) if failure.kind.is_final() || left.is_zero() => {
+                    return Err(failure.into_lock_error(key).into());
+                }
                 Ok(None) if left.is_zero() => {
                     let (key, reason) = (key.clone(), lost.unwrap_or(LostReason::Expired));
-                    return Err(LockError::Lost { key, reason });
+                    return Err(LockError::Lost { key, reason }.into());
                 }
                 // The read failed or the lease was lost, but there is time left: acquire again.
                 Ok(None) | Err(_) => {}
@@ -271,11 +248,8 @@ impl LockManager {
 
 fn check_once(key: &Key, result_ttl: Duration) -> Result<(), LockError> {
     if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-        return Err(LockError::invalid_option(
-            Some(key),
-            "once",
-            format!("{result_ttl:?} is out of bounds; write more than zero and at most 100 years"),
-        ));
+        let reason = format!("{result_ttl:?} is out of bounds; write more than zero and at most 100 years");
+        return Err(LockError::invalid_option(Some(key), "once", reason));
     }
     Ok(())
 }
