@@ -15,12 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
+use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use self::repair::Repair;
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, REPAIR, RETRY, SETTLE, START,
-    SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::job_store::GroupPage;
@@ -29,9 +28,10 @@ use crate::backend::job_store::{
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     SettleReply, UNSUPPORTED_ERROR,
 };
+use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
 use crate::backend::redis::client::topology::Topology;
-use crate::backend::{BackendFuture, BackendResult};
+use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
 
@@ -68,7 +68,12 @@ pub(super) struct RedisJobStore {
     /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
     /// keys.
     channel: String,
-    repair: Repair,
+    /// The id under which this store repairs. The server lets one id repair at a time, so reusing
+    /// the id lets a new task resume an interrupted repair at once.
+    repair_id: Uuid,
+    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs, so
+    /// callers wait for the repair by locking it.
+    repair_failure: Arc<Mutex<Option<BackendError>>>,
 }
 
 impl RedisJobStore {
@@ -81,14 +86,14 @@ impl RedisJobStore {
             background,
             keys: KEYS.map(|key| format!("{channel}:{key}")),
             channel,
-            repair: Repair::new(),
+            repair_id: Uuid::new_v4(),
+            repair_failure: Arc::default(),
         }
     }
 
     /// Builds a call of `script` with the keys and arguments that all scripts share.
     fn call(&self, script: &'static LuaScript) -> ScriptCall {
-        let call = script.keys(self.keys.len());
-        let call = self.keys.iter().fold(call, |call, key| call.arg(key));
+        let call = script.keys(self.keys.len()).args(self.keys.iter());
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
     }
 
@@ -101,8 +106,7 @@ impl RedisJobStore {
             if reply::repair_status(&reply).is_none() {
                 return Ok(reply);
             }
-            let step = self.call(&REPAIR);
-            self.repair.wait(&self.servers, &self.keys[0], step, &deadline).await?;
+            self.wait_for_repair(&deadline).await?;
         }
     }
 
@@ -151,9 +155,8 @@ impl JobStore for RedisJobStore {
                 // needs directly. An annotated call whose lock has no unfinished jobs can then
                 // still run during the migration.
                 None => {
-                    self.servers
-                        .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)
-                        .await?
+                    let get = command(("HGET", groups, group));
+                    self.servers.run_command(groups, &get, &deadline).await?
                 }
             };
             Ok(last_job != Value::Nil)
@@ -166,18 +169,15 @@ impl JobStore for RedisJobStore {
             LookAhead::Soonest(most) => (most, "soonest"),
             LookAhead::Latest(most) => (most, "latest"),
         };
-        let (last_checked, check_limit) = (request.last_checked.min(MAX_COUNT), request.check_limit);
+        let check_limit = request.check_limit.min(MAX_LISTED as usize);
         let supported = &request.supported[..request.supported.len().min(MAX_LEASED)];
         let tokens = request.tokens.iter().take(MAX_LEASED);
         let script = self
             .call(&LEASE)
             .arg((lease_millis(request.lease), millis(MAX_RETRY_DELAY), &request.worker))
             .arg((upcoming.min(MAX_LISTED as usize), which, MAX_WORKER_DEATHS))
-            .arg((request.worker_id.to_string(), last_checked))
-            .arg((
-                check_limit.min(MAX_LISTED as usize),
-                millis(request.max_unsupported_time),
-            ))
+            .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
+            .arg((check_limit, millis(request.max_unsupported_time)))
             .arg((UNSUPPORTED_ERROR, MAX_STALLS, supported.len()))
             .args(supported.iter().chain(tokens).map(Uuid::to_string));
         Box::pin(self.request("lease", script, timeout, reply::leased_jobs))
@@ -195,9 +195,8 @@ impl JobStore for RedisJobStore {
     }
 
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
-        let script = self
-            .call(&START)
-            .arg((id.to_string(), token.to_string(), lease_millis(lease)));
+        let job = (id.to_string(), token.to_string());
+        let script = self.call(&START).arg(job).arg(lease_millis(lease));
         Box::pin(self.request("start", script, timeout, reply::flag))
     }
 
@@ -209,9 +208,8 @@ impl JobStore for RedisJobStore {
         notify: bool,
         timeout: Duration,
     ) -> BackendFuture<'a, SettleReply> {
-        let script = self
-            .call(&SETTLE)
-            .arg((id.to_string(), token.to_string(), u8::from(notify)));
+        let job = (id.to_string(), token.to_string());
+        let script = self.call(&SETTLE).arg(job).arg(u8::from(notify));
         let script = match result {
             JobResult::Done => script.arg("done"),
             JobResult::Dead { cause, error } => script.arg("dead").arg(cause).arg(error),
@@ -240,8 +238,7 @@ impl JobStore for RedisJobStore {
         Box::pin(async move {
             let deadline = crate::backend::deadline(&self.background, timeout)?;
             let connection = self.servers.connection(&self.keys[0], &deadline).await?;
-            let mut publish = redis::cmd("PUBLISH");
-            publish.arg((&self.channel, change));
+            let publish = command(("PUBLISH", &self.channel, change));
             connection.run_command(&publish, &deadline).await?;
             Ok(())
         })
@@ -292,12 +289,9 @@ impl JobStore for RedisJobStore {
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64> {
-        let options = (
-            until.min(MAX_COUNT),
-            limit.min(MAX_SWEPT),
-            u8::from(action == DeadJobAction::Retry),
-        );
-        let script = self.call(&SWEEP_DEAD).arg(options);
+        let range = (until.min(MAX_COUNT), limit.min(MAX_SWEPT));
+        let retries = u8::from(action == DeadJobAction::Retry);
+        let script = self.call(&SWEEP_DEAD).arg(range).arg(retries);
         Box::pin(self.request("sweep_dead", script, timeout, reply::number))
     }
 }

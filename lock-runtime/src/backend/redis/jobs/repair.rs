@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::sync::Mutex;
-use uuid::Uuid;
 
+use super::RedisJobStore;
 use super::reply::repair_status;
+use super::scripts::REPAIR;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::client::topology::Topology;
 use crate::backend::{BackendError, BackendResult};
@@ -31,44 +31,21 @@ pub(super) enum RepairStatus {
     Busy,
 }
 
-/// Runs the repair in one task that all callers of a job store share. The task continues even if
-/// the callers time out.
-pub(super) struct Repair {
-    /// The id under which this store repairs. The server lets one id repair at a time, so reusing
-    /// the id lets a new task resume an interrupted repair at once.
-    client: Uuid,
-    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs, so
-    /// callers wait for the repair by locking it.
-    failure: Arc<Mutex<Option<BackendError>>>,
-}
-
-impl Repair {
-    pub(super) fn new() -> Self {
-        Self {
-            client: Uuid::new_v4(),
-            failure: Arc::default(),
-        }
-    }
-
-    /// Waits for the repair, and starts it if needed. The repair runs the script `step` on the
-    /// server that has `key`. On `Ok`, retry the operation: the repair completed or failed
+impl RedisJobStore {
+    /// Waits for the repair, and starts it if needed. All callers share one task, which continues
+    /// even if they time out. On `Ok`, retry the operation: the repair completed or failed
     /// transiently. Cancel safe.
-    pub(super) async fn wait(
-        &self,
-        servers: &Arc<Topology>,
-        key: &str,
-        step: ScriptCall,
-        deadline: &Deadline,
-    ) -> BackendResult<()> {
-        if let Ok(mut failure) = Arc::clone(&self.failure).try_lock_owned() {
-            let (servers, key, step) = (Arc::clone(servers), key.to_owned(), step.arg(self.client.to_string()));
+    pub(super) async fn wait_for_repair(&self, deadline: &Deadline) -> BackendResult<()> {
+        if let Ok(mut failure) = Arc::clone(&self.repair_failure).try_lock_owned() {
+            let (servers, key) = (Arc::clone(&self.servers), self.keys[0].clone());
+            let step = self.call(&REPAIR).arg(self.repair_id.to_string());
             let background = Arc::downgrade(deadline.runtime());
             deadline.runtime().spawn(async move {
                 let repaired = repair(&servers, &key, &step, &background).await;
                 *failure = repaired.err().filter(|failure| failure.kind.is_final());
             });
         }
-        match deadline.limit(self.failure.lock()).await {
+        match deadline.limit(self.repair_failure.lock()).await {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
             Err(_) => Err(BackendError::transient(
                 "Redis has evicted part of the job queue, and the repair is still running; retry later, and set \

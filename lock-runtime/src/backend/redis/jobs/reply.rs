@@ -18,13 +18,10 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// Builds the error for an unexpected reply. Omits the reply, which may be megabytes of user data.
 pub(super) fn unexpected(script: &str) -> BackendError {
-    BackendError::new(
-        BackendErrorKind::Permanent,
-        Applied::Unknown,
-        format!(
-            "the server sent an unexpected reply to the script `{script}` of the job queue; check whether another program writes to the queue's Redis keys"
-        ),
-    )
+    let reason = format!(
+        "the server sent an unexpected reply to the script `{script}` of the job queue; check whether another program writes to the queue's Redis keys"
+    );
+    BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason)
 }
 
 /// Parses a repair status. `None` means that the queue is intact and the operation ran.
@@ -72,18 +69,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
 }
 
 fn leased_job(reply: &Value) -> Option<LeasedJob> {
-    let [
-        id,
-        token,
-        group,
-        payload,
-        attempts_made,
-        max_attempts,
-        delay,
-        early,
-        age,
-    ] = array(reply)?
-    else {
+    let [id, token, group, payload, tried, attempts, delay, early, age] = array(reply)? else {
         return None;
     };
     Some(LeasedJob {
@@ -91,8 +77,8 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         token: uuid(token)?,
         group: text(group)?,
         payload: text(payload)?,
-        attempts_made: count(attempts_made)?,
-        max_attempts: count(max_attempts)?,
+        attempts_made: count(tried)?,
+        max_attempts: count(attempts)?,
         delay: duration(delay)?,
         early: duration(early)?,
         age: duration(age)?,
@@ -205,23 +191,14 @@ pub(super) fn state_name(state: JobState) -> &'static str {
 }
 
 fn state(name: &str) -> Option<JobState> {
-    [
-        JobState::Due,
-        JobState::Delayed,
-        JobState::Running,
-        JobState::Unsupported,
-        JobState::Dead,
-    ]
-    .into_iter()
-    .find(|state| self::state_name(*state) == name)
+    use JobState::{Dead, Delayed, Due, Running, Unsupported};
+    let states = [Due, Delayed, Running, Unsupported, Dead];
+    states.into_iter().find(|state| state_name(*state) == name)
 }
 
 /// Builds a `JobRecord` from a job's stored JSON (`record`) and its payload.
 fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
-    let Value::BulkString(record) = record else {
-        return None;
-    };
-    let record: serde_json::Value = serde_json::from_slice(record).ok()?;
+    let record: serde_json::Value = serde_json::from_slice(bytes(record)?).ok()?;
     let text = |name: &str| record[name].as_str().map(str::to_owned);
     let count = |name: &str| record[name].as_u64().and_then(|count| u32::try_from(count).ok());
     Some(JobRecord {
@@ -250,18 +227,19 @@ fn list<T>(reply: &Value, one: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     array(reply)?.iter().map(one).collect()
 }
 
-fn text(reply: &Value) -> Option<String> {
+fn bytes(reply: &Value) -> Option<&[u8]> {
     match reply {
-        Value::BulkString(bytes) => String::from_utf8(bytes.clone()).ok(),
+        Value::BulkString(bytes) => Some(bytes),
         _ => None,
     }
 }
 
+fn text(reply: &Value) -> Option<String> {
+    String::from_utf8(bytes(reply)?.to_vec()).ok()
+}
+
 fn uuid(reply: &Value) -> Option<Uuid> {
-    match reply {
-        Value::BulkString(bytes) => Uuid::try_parse_ascii(bytes).ok(),
-        _ => None,
-    }
+    Uuid::try_parse_ascii(bytes(reply)?).ok()
 }
 
 fn count(reply: &Value) -> Option<u32> {

@@ -11,6 +11,7 @@ use crate::backend::job_store::tests::job_store;
 use crate::backend::job_store::tests::{StoreFixture, conformance};
 use crate::backend::redis::client::hash_slot::slot;
 use crate::backend::redis::jobs::repair::RepairStatus;
+use crate::backend::redis::jobs::scripts::REPAIR;
 use crate::backend::redis::test_server::{Server, started};
 use crate::backend::redis::{BackendSettings, RedisBackend};
 use crate::backend::{Applied, BackendResult};
