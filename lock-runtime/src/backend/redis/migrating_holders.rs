@@ -20,6 +20,12 @@ use crate::backend::{AfterRelease, BackendError, BackendResult, BoxFuture, Claim
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
+/// The reply of `set_holder_expiry.lua`.
+struct Holders {
+    was_holder: bool,
+    is_empty: bool,
+}
+
 impl RedisBackend {
     pub(super) async fn renew_in_steps(
         &self,
@@ -41,11 +47,8 @@ impl RedisBackend {
     }
 
     async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> BackendResult<Renewed> {
-        let reply = self
-            .0
-            .topology
-            .run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline)
-            .await;
+        let script = EXTEND_SHARED.keys(1).arg((name, ms));
+        let reply = self.0.topology.run(name, &script, None, deadline).await;
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
@@ -61,15 +64,7 @@ impl RedisBackend {
             _ => Err(reply::unexpected(&reply)),
         }
     }
-}
 
-/// The reply of `set_holder_expiry.lua`.
-struct Holders {
-    was_holder: bool,
-    is_empty: bool,
-}
-
-impl RedisBackend {
     pub(super) async fn release_in_steps(
         &self,
         claim: &Claim,
@@ -88,15 +83,12 @@ impl RedisBackend {
         let holders = self.set_holder_expiry(claim, stay_ms, deadline).await?;
         if holders.is_empty {
             let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
-            topology
-                .run(name, &delete, None, deadline)
-                .await
-                .map_err(BackendError::in_later_step)?;
+            let deleted = topology.run(name, &delete, None, deadline).await;
+            deleted.map_err(BackendError::in_later_step)?;
         } else if holders.was_holder {
             if stay_ms > 0 {
-                self.extend_shared(name, stay_ms, deadline)
-                    .await
-                    .map_err(BackendError::in_later_step)?;
+                let extended = self.extend_shared(name, stay_ms, deadline).await;
+                extended.map_err(BackendError::in_later_step)?;
             }
             let remaining = reply::held_lock(name, &lock)?.and_then(|held| held.lock.remaining);
             self.shorten_after_move(claim, remaining.unwrap_or_default());
@@ -116,21 +108,18 @@ impl RedisBackend {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();
         let script = Arc::new(self.release_holder(&name, &nobody.text(), AfterRelease::Nothing));
-        self.0.releases.give_up(
-            remaining,
-            LateRequest::None,
-            move |_, timeout| -> BoxFuture<'static, _> {
-                let (backend, name, script) = (backend.clone(), name.clone(), Arc::clone(&script));
-                Box::pin(async move {
-                    let deadline = backend.deadline(timeout)?;
-                    let reply = backend.0.topology.run_unsplit(&name, &script, None, &deadline).await?;
-                    reply::released(&reply.ok_or_else(|| {
-                        BackendError::transient(
-                            "the lock's hash slot is still migrating to another cluster node; retry later",
-                        )
-                    })?)
-                })
-            },
-        );
+        let send = move |_, timeout| -> BoxFuture<'static, _> {
+            let (backend, name, script) = (backend.clone(), name.clone(), Arc::clone(&script));
+            Box::pin(async move {
+                let deadline = backend.deadline(timeout)?;
+                match backend.0.topology.run_unsplit(&name, &script, None, &deadline).await? {
+                    Some(reply) => reply::released(&reply),
+                    None => Err(BackendError::transient(
+                        "the lock's hash slot is still migrating to another cluster node; retry later",
+                    )),
+                }
+            })
+        };
+        self.0.releases.give_up(remaining, LateRequest::None, send);
     }
 }

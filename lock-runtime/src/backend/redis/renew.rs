@@ -22,7 +22,6 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> Vec<BackendResult<Renewed>> {
         let is_sharded = self.0.topology.is_sharded();
-        let is_shared = |claim: &Claim| claim.value.mode != LockMode::Exclusive;
         if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
             return self.renew_batch(claims, deadline).await;
         }
@@ -45,55 +44,43 @@ impl RedisBackend {
         let Some((first, _)) = claims.first() else {
             return Vec::new();
         };
-        let reply = self
-            .0
-            .topology
-            .run_unsplit(first.name(), &renewal_script(claims), None, deadline)
-            .await;
+        let (topology, script) = (&self.0.topology, renewal_script(claims));
+        let reply = topology.run_unsplit(first.name(), &script, None, deadline).await;
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
         // The script did not run, because its Redis keys are on several nodes, for example during a
         // slot migration. Renew each lease separately.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
-            if claim.value.mode != LockMode::Exclusive {
+            if is_shared(claim) {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];
             }
             let call = renewal_script(std::slice::from_ref(lease));
-            reply::renewed(self.0.topology.run(claim.name(), &call, None, deadline).await, 1)
+            reply::renewed(topology.run(claim.name(), &call, None, deadline).await, 1)
         });
         join_all(one_by_one).await.into_iter().flatten().collect()
     }
 }
 
+fn is_shared(claim: &Claim) -> bool {
+    claim.value.mode != LockMode::Exclusive
+}
+
 fn renewal_script(claims: &[(&Claim, Duration)]) -> ScriptCall {
-    if claims.iter().any(|(claim, _)| claim.value.mode != LockMode::Exclusive) {
-        let keys = claims
-            .iter()
-            .fold(RENEW_HOLDERS.keys(2 * claims.len()), |call, (claim, _)| {
-                let names = KeyNames::new(claim.key().namespace());
-                call.arg((claim.name(), names.holders(claim.name())))
-            });
-        return keys
-            .args(claims.iter().map(|(claim, _)| TokenArg(&claim.value)))
-            .args(claims.iter().map(|(_, ttl)| millis(*ttl)));
+    let values = claims.iter().map(|(claim, _)| TokenArg(&claim.value));
+    let ttls = claims.iter().map(|(_, ttl)| millis(*ttl));
+    if claims.iter().any(|(claim, _)| is_shared(claim)) {
+        let keys = claims.iter().map(|(claim, _)| {
+            let names = KeyNames::new(claim.key().namespace());
+            (claim.name(), names.holders(claim.name()))
+        });
+        return RENEW_HOLDERS.keys(2 * claims.len()).args(keys).args(values).args(ttls);
     }
-    let names = || claims.iter().map(|(claim, _)| claim.name());
-    let values = || claims.iter().map(|(claim, _)| TokenArg(&claim.value));
-    let mut ttls = claims.iter().map(|(_, ttl)| *ttl);
-    let first = ttls.next();
-    // If all leases have the same ttl, send it only once. The script then applies it to all of
-    // them.
-    let lengths = if ttls.all(|ttl| Some(ttl) == first) {
-        1
-    } else {
-        claims.len()
-    };
-    RENEW
-        .keys(claims.len())
-        .args(names())
-        .args(values())
-        .args(claims.iter().take(lengths).map(|(_, ttl)| millis(*ttl)))
+    let names = claims.iter().map(|(claim, _)| claim.name());
+    // If all leases have the same ttl, send it only once.
+    let has_one_ttl = claims.iter().all(|(_, ttl)| *ttl == claims[0].1);
+    let ttls = ttls.take(if has_one_ttl { 1 } else { claims.len() });
+    RENEW.keys(claims.len()).args(names).args(values).args(ttls)
 }
 
 #[cfg(test)]

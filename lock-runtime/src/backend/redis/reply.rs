@@ -21,36 +21,29 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
 /// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the lock
 /// was granted, but the tokens must be requested separately.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
+    let fences = |first| fence(first).map(|first| Fences { first, count });
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
         Value::Int(-1) => return Ok(None),
-        granted => {
-            let first = fence(granted)?;
-            return Ok(Some(Acquired::granted(Fences { first, count })));
-        }
+        first => return Ok(Some(Acquired::granted(fences(first)?))),
     };
-    match parts {
-        [Value::Int(0), Value::Int(pttl), Value::BulkString(holder)] => {
-            Ok(Some(Acquired::Busy(Some(stored_lock(holder, *pttl)))))
+    let acquired = match parts {
+        [Value::Int(0), Value::Int(pttl), Value::BulkString(holder), rest @ ..] => {
+            let mut lock = stored_lock(holder, *pttl);
+            lock.key_index = match rest {
+                [] => 0,
+                [Value::Int(index)] => usize::try_from(*index).map_err(|_| unexpected(reply))?,
+                _ => return Err(unexpected(reply)),
+            };
+            Acquired::Busy(Some(lock))
         }
-        [
-            Value::Int(0),
-            Value::Int(pttl),
-            Value::BulkString(holder),
-            Value::Int(index),
-        ] => Ok(Some(Acquired::Busy(Some(StoredLock {
-            key_index: usize::try_from(*index).map_err(|_| unexpected(reply))?,
-            ..stored_lock(holder, *pttl)
-        })))),
-        [first, Value::Int(free_permits)] => Ok(Some(Acquired::Granted {
-            fences: Fences {
-                first: fence(first)?,
-                count,
-            },
+        [first, Value::Int(free_permits)] => Acquired::Granted {
+            fences: fences(first)?,
             free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
-        })),
-        _ => Err(unexpected(reply)),
-    }
+        },
+        _ => return Err(unexpected(reply)),
+    };
+    Ok(Some(acquired))
 }
 
 pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
@@ -102,8 +95,7 @@ pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendR
         Ok(other) => unexpected(&other),
         Err(failure) => failure,
     };
-    let failures = (0..count).map(|_| Err(failure.without_source()));
-    failures.collect()
+    (0..count).map(|_| Err(failure.without_source())).collect()
 }
 
 /// Parses the reply of `inspect.lua`.
@@ -113,12 +105,7 @@ pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldL
         Value::Array(parts) => parts.as_slice(),
         _ => return Err(unexpected(reply)),
     };
-    let [
-        Value::BulkString(value),
-        Value::Int(pttl),
-        Value::Int(holders),
-        waiting @ ..,
-    ] = parts
+    let Some(([Value::BulkString(value), Value::Int(pttl), Value::Int(holders)], waiting)) = parts.split_first_chunk()
     else {
         return Err(unexpected(reply));
     };
@@ -140,33 +127,27 @@ pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldL
 
 /// Parses the reply to PUBSUB NUMSUB: names of channels, each with its number of subscribers.
 pub(super) fn subscriber_counts(reply: Value) -> Vec<usize> {
-    let counts = |parts: Vec<Value>| {
-        let counts = parts.into_iter().skip(1).step_by(2).map(|count| match count {
-            Value::Int(count) => usize::try_from(count).unwrap_or_default(),
-            _ => 0,
-        });
-        counts.collect()
+    let count = |number: &Value| match number {
+        Value::Int(number) => usize::try_from(*number).unwrap_or_default(),
+        _ => 0,
     };
     match reply {
-        Value::Array(parts) => counts(parts),
+        Value::Array(parts) => parts.iter().skip(1).step_by(2).map(count).collect(),
         // With the RESP3 protocol, the reply may be a map instead of a flat array.
-        Value::Map(pairs) => counts(pairs.into_iter().flat_map(|(name, count)| [name, count]).collect()),
+        Value::Map(pairs) => pairs.iter().map(|(_, number)| count(number)).collect(),
         _ => Vec::new(),
     }
 }
 
 /// Parses the reply to SCAN into the next cursor and the names of the Redis keys found.
 pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
-    let scanned = match reply {
-        Value::Array(parts) => match parts.as_slice() {
-            [cursor, Value::Array(names)] => {
-                text(cursor).map(|cursor| (cursor, names.iter().filter_map(text).collect()))
-            }
-            _ => None,
-        },
-        _ => None,
-    };
-    scanned.ok_or_else(|| unexpected(reply))
+    if let Value::Array(parts) = reply
+        && let [cursor, Value::Array(names)] = parts.as_slice()
+        && let Some(cursor) = text(cursor)
+    {
+        return Ok((cursor, names.iter().filter_map(text).collect()));
+    }
+    Err(unexpected(reply))
 }
 
 pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
