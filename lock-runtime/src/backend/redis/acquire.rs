@@ -6,24 +6,19 @@ use redis::{ToRedisArgs, Value, cmd};
 
 use super::client::batch::{Operation, command};
 use super::client::connection::{CommandError, Connection};
-use super::client::error::is_forbidden;
 use super::client::replication::ReplicaConfirmation;
 use super::client::script::{Merge, ScriptCall};
 use super::client::topology::unsplit;
 use super::release::{Wake, release_script};
-use super::scripts::{
-    ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_SHARED_OR_MULTI, NEXT_FENCE, RAISE_STREAM, TokenArg, merge_acquires,
-};
-use super::{RedisBackend, millis, reply};
+use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_SHARED_OR_MULTI, NEXT_FENCE, TokenArg, merge_acquires};
+use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::backlog::Sheddable;
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendResult, Claim, Fences, QueueRequest,
 };
 use crate::background::runtime::Deadline;
-use crate::fence::Fence;
 use crate::holder::is_shared;
-use crate::key::Key;
 use crate::options::LockMode;
 
 /// A release may reserve the lock for a waiter, which must then acquire it before the reservation
@@ -247,21 +242,13 @@ impl RedisBackend {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
         };
-        let script = self
-            .with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name())
-            .arg(claim_args(claim, request));
+        let script = self.with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name());
+        let script = script.arg(claim_args(claim, request));
         let script = self.with_waiter(script, queue, keep).arg(granted_fences);
-        let reply = match self.run_acquire(claim, &script, deadline, in_flight).await {
-            Ok(Some(reply)) => reply,
-            Ok(None) => return Ok(None),
-            Err(failure) if is_forbidden(&failure) => return Ok(None),
-            Err(failure) => return Err(failure),
-        };
-        match reply::acquired(&reply, queue.fences)? {
-            Some(Acquired::Busy(holder)) => Ok(Some(Acquired::Queued(holder))),
-            Some(acquired) => Ok(Some(acquired)),
-            None => Err(reply::unexpected(&reply)),
-        }
+        let reply = unless_forbidden(self.run_acquire(claim, &script, deadline, in_flight).await)?;
+        reply
+            .map(|reply| parse_acquired(&reply, queue.fences, true))
+            .transpose()
     }
 
     /// Acquires a shared lock, a semaphore permit, or several locks in one slot.
@@ -273,11 +260,11 @@ impl RedisBackend {
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
         let keys = claim.keys.all();
-        let with_keys = |script, key: &Key| self.with_holders(script, key.name());
-        let script = keys
-            .iter()
-            .fold(ACQUIRE_SHARED_OR_MULTI.keys(4 * keys.len()), with_keys);
-        let mut script = script.arg(claim_args(claim, request));
+        let mut script = ACQUIRE_SHARED_OR_MULTI.keys(4 * keys.len());
+        for key in keys {
+            script = self.with_holders(script, key.name());
+        }
+        script = script.arg(claim_args(claim, request));
         if let Some(queue) = request.queue {
             let channels = keys.iter().map(|key| self.names().free_channel(key.name()));
             script = self.with_waiter(script, queue, reservation(queue)).args(channels);
@@ -292,24 +279,15 @@ impl RedisBackend {
                 "the lock's slot is migrating to another cluster node; retry later",
             ));
         };
-        match reply::acquired(&reply, request.fences())? {
-            Some(Acquired::Busy(holder)) if request.queue.is_some() => Ok(Acquired::Queued(holder)),
-            Some(acquired) => Ok(acquired),
-            None => Err(reply::unexpected(&reply)),
-        }
+        parse_acquired(&reply, request.fences(), request.queue.is_some())
     }
 
     /// Appends the fields of a wait queue entry. `keep` is the ttl that the lock gets when a
     /// release grants it to this waiter or reserves it for this waiter.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
-        let channel = self.0.subscriptions.granted_channel();
-        script.arg((
-            millis(keep),
-            millis(queue.position_ttl),
-            channel,
-            queue.request_number,
-            queue.calls,
-        ))
+        let channel = &self.0.subscriptions.granted_channel;
+        let ttls = (millis(keep), millis(queue.position_ttl));
+        script.arg((ttls, channel, queue.request_number, queue.calls))
     }
 
     /// Returns the settings for waiting until replicas have confirmed an acquire, or `None` if
@@ -328,15 +306,15 @@ impl RedisBackend {
             }
         })
     }
+}
 
-    /// Ensures that future fencing tokens in the slot of `name` are larger than `fence`.
-    pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
-        let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
-        let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // Send the script's source instead of its hash. The source is short, and sending it avoids
-        // a retry if the server has not cached the script.
-        let script = script.always_with_source();
-        self.0.topology.run(name, &script, None, deadline).await.map(drop)
+/// Parses the reply of a script that uses the wait queue. If the claim `waits`, a refusal means
+/// that it is now in that queue.
+fn parse_acquired(reply: &Value, fences: u64, waits: bool) -> BackendResult<Acquired> {
+    match reply::acquired(reply, fences)? {
+        Some(Acquired::Busy(holder)) if waits => Ok(Acquired::Queued(holder)),
+        Some(acquired) => Ok(acquired),
+        None => Err(reply::unexpected(reply)),
     }
 }
 
@@ -344,7 +322,7 @@ impl RedisBackend {
 fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
     // Round the waiting time down. Rounding up could place this claim ahead of a waiter that
     // arrived earlier.
-    let waited_ms = u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX);
+    let waited_ms = crate::telemetry::millis(request.waited);
     (TokenArg(&claim.value), millis(request.ttl), request.fences(), waited_ms)
 }
 

@@ -6,14 +6,13 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, TryStreamExt};
-use redis::{Value, cmd};
+use redis::Value;
 
-use super::client::batch::Operation;
-use super::client::error::is_forbidden;
+use super::client::batch::{Operation, command};
 use super::client::replication::ReplicatedServer;
 use super::client::script::ScriptCall;
 use super::scripts::INSPECT;
-use super::{RedisBackend, millis, reply};
+use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
     Admin, AfterRelease, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT,
     if_transient,
@@ -97,10 +96,8 @@ impl Admin for RedisBackend {
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            let name = self.names().released_by_force(claim.name());
-            let record = self
-                .run_beside_lock(claim.name(), cmd("GET").arg(name), REPLY_TIMEOUT)
-                .await;
+            let get = command(("GET", self.names().released_by_force(claim.name())));
+            let record = self.run_beside_lock(claim.name(), &get, REPLY_TIMEOUT).await;
             let record = reply::text(&record.ok()?)?;
             let (token, by) = record.split_once(' ')?;
             let is_shared = claim.value.mode != LockMode::Exclusive;
@@ -114,10 +111,8 @@ impl RedisBackend {
     /// value back to the server.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
-        retry(deadline, if_transient(), || {
-            self.0.topology.run(name, &call, None, deadline)
-        })
-        .await
+        let read = || self.0.topology.run(name, &call, None, deadline);
+        retry(deadline, if_transient(), read).await
     }
 
     /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
@@ -132,11 +127,9 @@ impl RedisBackend {
         };
         // The record must last until the holder has noticed that it lost the lock.
         let ttl = lock.remaining.unwrap_or_default() + FORCED_RELEASE_GRACE;
-        let mut command = cmd("SET");
-        command
-            .arg((self.names().released_by_force(name), format!("{token} {by}")))
-            .arg(("PX", millis(ttl)));
-        if let Err(failure) = self.run_beside_lock(name, &command, deadline.left()).await {
+        let key = self.names().released_by_force(name);
+        let set = command(("SET", key, format!("{token} {by}"), "PX", millis(ttl)));
+        if let Err(failure) = self.run_beside_lock(name, &set, deadline.left()).await {
             tracing::warn!(
                 reason = failure.reason,
                 by,
@@ -191,10 +184,8 @@ impl RedisBackend {
     /// Reads one lock, following cluster redirects. Returns `None` if the lock is free, or if the
     /// Redis key has a type that no lock has.
     async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
-        match self
-            .read_lock(name, Some(MAX_VALUE_BYTES), &self.deadline(PAGE_TIMEOUT)?)
-            .await
-        {
+        let deadline = self.deadline(PAGE_TIMEOUT)?;
+        match self.read_lock(name, Some(MAX_VALUE_BYTES), &deadline).await {
             Err(failure) if failure.kind == BackendErrorKind::WrongType => Ok(None),
             held => held,
         }
@@ -209,12 +200,8 @@ impl RedisBackend {
     ) -> BackendResult<Option<HeldLock>> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
         let reply = retry(deadline, if_transient(), || async {
-            match topology.run_unsplit(name, with_queue, None, deadline).await {
-                Ok(Some(reply)) => return Ok(reply),
-                // The slot is migrating, so read the lock without its wait queue.
-                Ok(None) => {}
-                Err(failure) if is_forbidden(&failure) => {}
-                Err(failure) => return Err(failure),
+            if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, None, deadline).await)? {
+                return Ok(reply);
             }
             let alone = INSPECT.keys(1).arg(name).arg(max_bytes);
             topology.run(name, &alone, None, deadline).await
@@ -249,23 +236,19 @@ impl Scan {
     /// the scan is complete.
     async fn next_page(mut self) -> BackendResult<Option<(Vec<String>, Self)>> {
         let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
+        let topology = &self.backend.0.topology;
         let servers = match &mut self.servers {
             Some(servers) => servers,
-            None => self
-                .servers
-                .insert(self.backend.0.topology.masters(&deadline).await?.into()),
+            None => self.servers.insert(topology.masters(&deadline).await?.into()),
         };
         let Some(server) = servers.front() else {
             return Ok(None);
         };
-        let mut scan = cmd("SCAN");
-        scan.arg((&self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
-        let scan = &scan;
+        let scan = &command(("SCAN", &self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
         let reply = retry(&deadline, if_transient(), || async {
             Ok(server.connection(&deadline).await?.run_command(scan, &deadline).await?)
         });
-        let reply = reply.await?;
-        let (cursor, names) = reply::scanned(&reply)?;
+        let (cursor, names) = reply::scanned(&reply.await?)?;
         if cursor == "0" {
             servers.pop_front();
         }

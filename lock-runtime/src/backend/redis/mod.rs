@@ -49,14 +49,15 @@ use tokio::sync::watch;
 
 use self::client::cluster::Cluster;
 use self::client::endpoint::ServerLocator;
+use self::client::error::is_forbidden;
 use self::client::hash_slot::slot;
 use self::client::replication::ReplicatedServer;
 use self::client::sentinel::SentinelLocator;
 use self::client::topology::Topology;
 use self::client::url;
 use self::key_names::KeyNames;
-use self::scripts::WATCH;
-use self::server_check::{CheckSettings, HealthChecked};
+use self::scripts::{RAISE_STREAM, WATCH};
+use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
 use self::waiter_hints::WaiterHints;
 use crate::backend::release_retries::ReleaseRetries;
@@ -100,10 +101,8 @@ impl RedisBackend {
     ///
     /// Returns [`LockError::InvalidUrl`], which names the invalid part of the URL.
     pub(crate) fn single(url: &Url, settings: &BackendSettings) -> Result<Self, LockError> {
-        let endpoint = url::endpoint(url, settings)?;
-        let data_loss_epoch = Arc::new(watch::Sender::new(0));
-        let background = RuntimeRef::default();
-        Ok(Self::at(Arc::new(endpoint), data_loss_epoch, background, settings))
+        let endpoint = Arc::new(url::endpoint(url, settings)?);
+        Ok(Self::at(endpoint, Arc::default(), RuntimeRef::default(), settings))
     }
 
     /// Creates a backend that discovers the master of `service` through the sentinels.
@@ -112,10 +111,9 @@ impl RedisBackend {
     ///
     /// Same as [`single`](Self::single).
     pub(crate) fn sentinel(sentinels: &[Url], service: &str, settings: &BackendSettings) -> Result<Self, LockError> {
-        let data_loss_epoch = Arc::new(watch::Sender::new(0));
-        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&data_loss_epoch))?;
-        let background = RuntimeRef::default();
-        Ok(Self::at(Arc::new(locator), data_loss_epoch, background, settings))
+        let epoch = Arc::default();
+        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch))?;
+        Ok(Self::at(Arc::new(locator), epoch, RuntimeRef::default(), settings))
     }
 
     /// Creates a backend for the cluster that these nodes belong to.
@@ -124,22 +122,15 @@ impl RedisBackend {
     ///
     /// Same as [`single`](Self::single).
     pub(crate) fn cluster(nodes: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
-        let endpoints = nodes
-            .iter()
-            .map(|url| url::endpoint(url, settings))
-            .collect::<Result<_, _>>()?;
-        let (data_loss_epoch, background) = (Arc::new(watch::Sender::new(0)), RuntimeRef::default());
-        let check = CheckSettings::new(settings);
-        let add_check = Box::new(move |locator| HealthChecked::new(locator, &check, None) as _);
+        let endpoints = nodes.iter().map(|url| url::endpoint(url, settings));
+        let endpoints = endpoints.collect::<Result<_, _>>()?;
+        let (data_loss_epoch, background) = (Arc::default(), RuntimeRef::default());
+        let node_settings = settings.clone();
+        let add_check = Box::new(move |locator| HealthChecked::new(locator, &node_settings, None) as _);
         let cluster = Cluster::new(endpoints, add_check, Arc::clone(&data_loss_epoch), &background);
         let any_node = cluster.any_node();
-        Ok(Self::new(
-            Topology::Cluster(cluster),
-            any_node,
-            data_loss_epoch,
-            background,
-            settings,
-        ))
+        let topology = Topology::Cluster(cluster);
+        Ok(Self::new(topology, any_node, data_loss_epoch, background, settings))
     }
 
     pub(super) fn at(
@@ -149,19 +140,13 @@ impl RedisBackend {
         settings: &BackendSettings,
     ) -> Self {
         let is_sharded = Arc::default();
-        let locator: Arc<dyn ServerLocator> =
-            HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
+        let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded));
         // If `min_replicas` is set, acquires do not use the per-runtime connections, so do not open
         // them.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
-        Self::new(
-            Topology::single(server, is_sharded),
-            locator,
-            data_loss_epoch,
-            background,
-            settings,
-        )
+        let topology = Topology::single(server, is_sharded);
+        Self::new(topology, locator, data_loss_epoch, background, settings)
     }
 
     fn new(
@@ -224,7 +209,7 @@ impl RedisBackend {
     }
 
     fn subscribe_release(&self, name: &str) -> ChannelSubscription {
-        Subscriptions::subscribe(&self.0.subscriptions, self.names().free_channel(name))
+        self.0.subscriptions.subscribe(self.names().free_channel(name))
     }
 
     /// Marks the lock so that its current holder publishes the release. Returns false if the lock
@@ -237,16 +222,23 @@ impl RedisBackend {
     /// Runs a command on a helper key of the lock `name`. Retries may run the command twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
-        retry(&deadline, if_transient(), || {
-            self.0.topology.run_command(name, command, &deadline)
-        })
-        .await
+        let run = || self.0.topology.run_command(name, command, &deadline);
+        retry(&deadline, if_transient(), run).await
+    }
+}
+
+/// Takes the reply of a script that uses the wait queue. Returns `None` if the caller must do
+/// without the wait queue: the slot is migrating, or the Redis user lacks a permission.
+fn unless_forbidden(reply: BackendResult<Option<Value>>) -> BackendResult<Option<Value>> {
+    match reply {
+        Err(failure) if is_forbidden(&failure) => Ok(None),
+        reply => reply,
     }
 }
 
 /// Whole milliseconds, at least 1, because a ttl of 0 deletes the key.
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
+    crate::telemetry::millis(duration).max(1)
 }
 
 impl Backend for RedisBackend {
@@ -289,7 +281,14 @@ impl Backend for RedisBackend {
     }
 
     fn raise_fence<'a>(&'a self, name: &'a str, fence: Fence, timeout: Duration) -> BackendFuture<'a, ()> {
-        Box::pin(async move { self.move_fences_above(name, fence, &self.deadline(timeout)?).await })
+        Box::pin(async move {
+            let deadline = self.deadline(timeout)?;
+            let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
+            let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
+            // The source is short, and sending it avoids a retry if the server has not cached it.
+            let script = script.always_with_source();
+            self.0.topology.run(name, &script, None, &deadline).await.map(drop)
+        })
     }
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -328,7 +327,7 @@ impl Backend for RedisBackend {
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
             SubscribeTo::Grant(claim) => {
-                let granted = Box::new(Subscriptions::subscribe_claim(&self.0.subscriptions, claim));
+                let granted = Box::new(self.0.subscriptions.subscribe_claim(claim));
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
@@ -345,7 +344,7 @@ impl Backend for RedisBackend {
                 was_free: false,
             }),
             #[cfg(feature = "queue")]
-            SubscribeTo::Jobs(channel) => Box::new(Subscriptions::subscribe(&self.0.subscriptions, channel.to_owned())),
+            SubscribeTo::Jobs(channel) => Box::new(self.0.subscriptions.subscribe(channel.to_owned())),
         }
     }
 

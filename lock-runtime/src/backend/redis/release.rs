@@ -5,11 +5,10 @@ use std::time::Duration;
 use redis::Value;
 
 use super::client::connection::Connection;
-use super::client::error::is_forbidden;
 use super::client::script::{Merge, ScriptCall};
 use super::key_names::KeyNames;
 use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, merge_releases};
-use super::{RedisBackend, millis, reply};
+use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::cleanup::Server;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT, Released};
@@ -66,11 +65,8 @@ impl Server for RedisBackend {
             };
             let (backend, connection) = (self.clone(), connection.clone());
             Box::pin(async move {
-                reply::released(
-                    &connection
-                        .run_script(&script, &backend.deadline(REPLY_TIMEOUT)?)
-                        .await?,
-                )
+                let deadline = backend.deadline(REPLY_TIMEOUT)?;
+                reply::released(&connection.run_script(&script, &deadline).await?)
             })
         })
     }
@@ -78,15 +74,10 @@ impl Server for RedisBackend {
 
 impl RedisBackend {
     async fn release_shared(&self, claim: &Claim, after: AfterRelease, deadline: &Deadline) -> BackendResult<Released> {
-        let script = self
-            .release_holder(claim.name(), &claim.value.text(), after)
-            .with_merge(Some(Merge::First(merge_releases)).filter(|_| !self.0.topology.is_sharded()));
-        match self
-            .0
-            .topology
-            .run_unsplit(claim.name(), &script, None, deadline)
-            .await?
-        {
+        let (name, topology) = (claim.name(), &self.0.topology);
+        let merge = (!topology.is_sharded()).then_some(Merge::First(merge_releases));
+        let script = self.release_holder(name, &claim.value.text(), after).with_merge(merge);
+        match topology.run_unsplit(name, &script, None, deadline).await? {
             Some(reply) => reply::released(&reply),
             None => Box::pin(self.release_in_steps(claim, after, deadline)).await,
         }
@@ -103,17 +94,14 @@ impl RedisBackend {
     ) -> BackendResult<Released> {
         let topology = &self.0.topology;
         let script = self.release_with_queue(name, value, after);
-        match topology.run_unsplit(name, &script, None, deadline).await {
-            Ok(Some(reply)) => return reply::released(&reply),
-            Ok(None) => {}
-            Err(failure) if is_forbidden(&failure) => {}
-            Err(failure) => return Err(failure),
+        if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, None, deadline).await)? {
+            return reply::released(&reply);
         }
         let script = release_script(self.names(), name, value, after, Wake::Waiters);
         reply::released(&topology.run(name, &script, None, deadline).await?)
     }
 
-    pub(super) fn release_with_queue(&self, name: &str, value: &[u8], after: AfterRelease) -> ScriptCall {
+    fn release_with_queue(&self, name: &str, value: &[u8], after: AfterRelease) -> ScriptCall {
         let names = self.names();
         let next_gap = self.0.turns_for_pollers.then(|| names.next_gap(name));
         RELEASE

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use redis::{Value, cmd};
+use redis::Value;
 
 use super::client::batch::command;
-use super::client::error::is_forbidden;
 use super::release::remaining_ms;
 use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
-use super::{RedisBackend, millis, reply};
+use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{AfterRelease, Backend, BackendFuture, BackendResult, Claim, Renewed, ResultStore};
 use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
@@ -23,8 +22,19 @@ impl ResultStore for RedisBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
-                .await
+            let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
+            let deadline = self.deadline(timeout)?;
+            if let Some(after) = release {
+                let script = RELEASE_WITH_RESULT
+                    .keys(4)
+                    .arg((name, names.fences(name), names.waiters(name), names.result(name)))
+                    .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
+                    .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
+                if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, None, &deadline).await)? {
+                    return Ok(reply == Value::Int(1));
+                }
+            }
+            Box::pin(self.write_result_in_steps(claim, result, release, ttl, &deadline)).await
         })
     }
 
@@ -50,41 +60,14 @@ impl ResultStore for RedisBackend {
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let mut command = cmd("DEL");
-            command.arg(self.names().result(name));
-            Ok(self.run_beside_lock(name, &command, timeout).await? == Value::Int(1))
+            let delete = command(("DEL", self.names().result(name)));
+            Ok(self.run_beside_lock(name, &delete, timeout).await? == Value::Int(1))
         })
     }
 }
 
 impl RedisBackend {
-    async fn write_result(
-        &self,
-        claim: &Claim,
-        result: &NewResult,
-        release: Option<AfterRelease>,
-        ttl: Duration,
-        deadline: &Deadline,
-    ) -> BackendResult<bool> {
-        let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        if let Some(after) = release {
-            let script = RELEASE_WITH_RESULT
-                .keys(4)
-                .arg((name, names.fences(name), names.waiters(name), names.result(name)))
-                .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
-                .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
-            match topology.run_unsplit(name, &script, None, deadline).await {
-                Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-                // Fall back to single-key requests if the slot is migrating, or if the Redis user
-                // may not access the wait queue.
-                Ok(None) => {}
-                Err(failure) if is_forbidden(&failure) => {}
-                Err(failure) => return Err(failure),
-            }
-        }
-        Box::pin(self.write_result_in_steps(claim, result, release, ttl, deadline)).await
-    }
-
+    /// Stores the result with single-key requests.
     async fn write_result_in_steps(
         &self,
         claim: &Claim,
@@ -98,8 +81,7 @@ impl RedisBackend {
         if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.load(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }
-        let mut set = cmd("SET");
-        set.arg((names.result(name), &result.record, "PX", millis(result.ttl)));
+        let set = command(("SET", names.result(name), &result.record, "PX", millis(result.ttl)));
         topology.run_command(name, &set, deadline).await?;
         if let Some(after) = release {
             // A failed release is retried in the background.

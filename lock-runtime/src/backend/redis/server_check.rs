@@ -15,17 +15,17 @@ use super::client::connection::{CommandError, parse_error};
 use super::client::endpoint::{Endpoint, ServerLocator};
 use super::client::error::{is_forbidden, no_reply, redis_error};
 use super::client::hash_slot::SLOTS;
-use super::client::reply::text;
 use super::client::topology::Topology;
 use super::client::url;
 use super::key_names::KeyNames;
-use super::reply::unexpected;
+use super::reply::{text, unexpected};
 use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
+use crate::telemetry::millis;
 
 /// The timeout for INFO and TIME. If a reply takes longer, the checks that need it are skipped.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -63,27 +63,13 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     results.into_iter().collect()
 }
 
-#[derive(Debug, Clone)]
-pub(super) struct CheckSettings {
+/// Wraps a [`ServerLocator`], and checks the server on the first connection.
+pub(super) struct HealthChecked {
+    locator: Arc<dyn ServerLocator>,
     namespace: String,
     /// True for the CLI. The check then ignores permission errors, because the CLI acquires no
     /// locks, and its Redis user may have access only to another namespace.
     is_operator: bool,
-}
-
-impl CheckSettings {
-    pub(super) fn new(settings: &BackendSettings) -> Self {
-        Self {
-            namespace: settings.namespace.clone(),
-            is_operator: settings.is_operator,
-        }
-    }
-}
-
-/// Wraps a [`ServerLocator`], and checks the server on the first connection.
-pub(super) struct HealthChecked {
-    locator: Arc<dyn ServerLocator>,
-    settings: CheckSettings,
     /// The check sets this flag if the address is a proxy that rejects scripts with keys in several
     /// hash slots. `None` for a cluster node, which needs no such detection.
     is_sharded: Option<Arc<AtomicBool>>,
@@ -94,12 +80,13 @@ pub(super) struct HealthChecked {
 impl HealthChecked {
     pub(super) fn new(
         locator: Arc<dyn ServerLocator>,
-        settings: &CheckSettings,
+        settings: &BackendSettings,
         is_sharded: Option<&Arc<AtomicBool>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             locator,
-            settings: settings.clone(),
+            namespace: settings.namespace.clone(),
+            is_operator: settings.is_operator,
             is_sharded: is_sharded.cloned(),
             checked: OnceCell::new(),
         })
@@ -107,7 +94,7 @@ impl HealthChecked {
 
     /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
-        let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
+        let (names, server) = (KeyNames::new(&self.namespace), endpoint.address());
         // Use keys in the first and the last hash slot to detect a cluster behind a `redis://` URL:
         // a cluster node redirects at least one of them, unless it serves both slots.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
@@ -118,8 +105,7 @@ impl HealthChecked {
             send(connection, request.with_source())
         };
         let is_single = self.is_sharded.is_some();
-        let probes =
-            (is_single && !self.settings.is_operator).then(|| check_scripts_reach_all_keys(&server, names, connection));
+        let probes = (is_single && !self.is_operator).then(|| check_scripts_reach_all_keys(&server, names, connection));
         let (first, last, both, probed, info, clock) = tokio::join!(
             biased;
             touch(&slots[..1]),
@@ -147,31 +133,23 @@ impl HealthChecked {
         }
         match info {
             Ok(info) => check_server_info(&server, &info)?,
-            Err(failure) => {
-                tracing::info!(
-                    server,
-                    reason = failure.reason,
-                    "the server's version, role and maxmemory-policy could not be checked: either the Redis user lacks permission for INFO, or the reply timed out"
-                );
-            }
+            Err(failure) => tracing::info!(
+                server,
+                reason = failure.reason,
+                "the server's version, role and maxmemory-policy could not be checked: either the Redis user lacks permission for INFO, or the reply timed out"
+            ),
         }
         match clock {
-            Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => {
-                tracing::warn!(
-                    server,
-                    difference_ms = u64::try_from(difference.as_millis()).unwrap_or(u64::MAX),
-                    "the clocks of the Redis server and of this machine differ; synchronize them (NTP)"
-                );
-            }
+            Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => tracing::warn!(
+                server,
+                difference_ms = millis(difference),
+                "the clocks of the Redis server and of this machine differ; synchronize them (NTP)"
+            ),
             Ok(_) => {}
             // The connection was closed on TIME, or on INFO, which was sent just before it.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
-            Err(failure) => {
-                tracing::info!(
-                    server,
-                    reason = failure.reason,
-                    "the server's clock could not be checked"
-                );
+            Err(BackendError { reason, .. }) => {
+                tracing::info!(server, reason, "the server's clock could not be checked")
             }
         }
         Ok(())
@@ -192,7 +170,7 @@ impl ServerLocator for HealthChecked {
             self.locator.check_server(endpoint, connection).await?;
             let checked = self.checked.get_or_try_init(|| self.check(endpoint, connection));
             match checked.await {
-                Err(failure) if self.settings.is_operator && is_forbidden(&failure) => Ok(()),
+                Err(failure) if self.is_operator && is_forbidden(&failure) => Ok(()),
                 checked => checked.map(drop),
             }
         })
@@ -225,10 +203,8 @@ async fn check_scripts_reach_all_keys(
     for probe in &probes {
         commands.cmd("DEL").arg(probe);
     }
-    let replies = connection
-        .clone()
-        .send_packed_commands(&commands, 0, commands.len())
-        .await;
+    let mut connection = connection.clone();
+    let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
     // The script should have deleted all test keys. If a later DEL still finds one, that key is on
     // a server that the script did not reach. The script's own count of deleted keys proves
@@ -278,10 +254,8 @@ pub(super) struct ServerInfo(pub(super) String);
 
 impl ServerInfo {
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.0
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-            .map(str::trim)
+        let mut lines = self.0.lines();
+        lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
     }
 }
 
@@ -336,7 +310,7 @@ async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<D
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();
-    let server_time = parse_time(&reply).ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))?;
+    let server_time = parse_time(&reply).ok_or_else(|| unexpected(&reply))?;
     // The server read its clock at some point between `before` and `after`, so only a server time
     // outside that interval proves a difference.
     let behind = before.duration_since(server_time).unwrap_or_default();

@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::client::endpoint::ServerLocator;
 use super::reply::grant_message;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{BackendResult, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
+use crate::backend::{BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
@@ -33,7 +33,7 @@ pub(super) struct Subscriptions {
     /// The channel on which the server announces grants to this manager. The manager stays
     /// subscribed for a while after the last waiter leaves, because another waiter often follows
     /// soon.
-    granted_channel: String,
+    pub(super) granted_channel: String,
     channels: Mutex<Channels>,
     /// Tells the connection task that `channels` has changed.
     changed: Notify,
@@ -98,22 +98,18 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn granted_channel(&self) -> &str {
-        &self.granted_channel
-    }
-
-    pub(super) fn subscribe_claim(this: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
+    pub(super) fn subscribe_claim(self: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
         let (token, inbox) = (claim.value.token, Arc::<Inbox>::default());
-        this.channels.lock().claims.insert(token, Arc::clone(&inbox));
+        self.channels.lock().claims.insert(token, Arc::clone(&inbox));
         ClaimSubscription {
-            channel: Self::subscribe(this, this.granted_channel.clone()),
+            channel: self.subscribe(self.granted_channel.clone()),
             token,
             inbox,
         }
     }
 
-    pub(super) fn subscribe(this: &Arc<Self>, name: String) -> ChannelSubscription {
-        let mut channels = this.channels.lock();
+    pub(super) fn subscribe(self: &Arc<Self>, name: String) -> ChannelSubscription {
+        let mut channels = self.channels.lock();
         let channel = channels.by_name.entry(name.clone()).or_default();
         channel.subscribers += 1;
         let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
@@ -123,17 +119,17 @@ impl Subscriptions {
         drop(channels);
         if !had_task {
             let task_guard = TaskGuard {
-                subscriptions: Arc::clone(this),
+                subscriptions: Arc::clone(self),
                 finished: false,
             };
-            if let Some(background) = this.background.get() {
+            if let Some(background) = self.background.get() {
                 background.spawn(run(task_guard));
             }
         } else if !is_confirmed {
-            this.changed.notify_one();
+            self.changed.notify_one();
         }
         ChannelSubscription {
-            subscriptions: Arc::clone(this),
+            subscriptions: Arc::clone(self),
             topic,
             name,
         }
@@ -174,11 +170,8 @@ impl Subscriptions {
     /// because wakers run executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
-        let notified = channels
-            .by_name
-            .iter_mut()
-            .filter_map(|(name, channel)| which(name, channel).then(|| Arc::clone(&channel.topic)));
-        let topics: Vec<_> = notified.collect();
+        let topic = |(name, channel): (&String, &mut Channel)| which(name, channel).then(|| Arc::clone(&channel.topic));
+        let topics: Vec<_> = channels.by_name.iter_mut().filter_map(topic).collect();
         drop(channels);
         topics.iter().for_each(|topic| topic.notify());
     }
@@ -186,10 +179,6 @@ impl Subscriptions {
     fn is_confirmed(&self, name: &str) -> bool {
         let channels = self.channels.lock();
         channels.by_name.get(name).is_some_and(|channel| channel.is_confirmed)
-    }
-
-    fn names(&self) -> BTreeSet<String> {
-        self.channels.lock().by_name.keys().cloned().collect()
     }
 }
 
@@ -224,7 +213,8 @@ async fn run(mut task_guard: TaskGuard) {
         let started = Instant::now();
         // Watch for failovers first, so that a failover while connecting is noticed.
         let failover_epoch = subscriptions.locator.failover_epoch();
-        match timeout(REPLY_TIMEOUT, connect(&*subscriptions.locator)).await {
+        let connect = async { subscriptions.locator.endpoint().await?.subscribe().await };
+        match timeout(REPLY_TIMEOUT, connect).await {
             Ok(Ok(connection)) => receive(&subscriptions, connection, failover_epoch).await,
             Ok(Err(failure)) => log_disconnected(&failure.reason),
             Err(_) => log_disconnected("connecting timed out"),
@@ -256,12 +246,7 @@ fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "not subscribed to lock releases; waiters poll instead");
 }
 
-async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
-    locator.endpoint().await?.subscribe().await
-}
-
-/// How often to check for an idle connection, and close it. The connection stays open for a while
-/// after the last waiter leaves, because another waiter often follows soon.
+/// How often to check for an idle connection, and close it.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.
@@ -302,7 +287,7 @@ async fn update_subscriptions(
     sink: &mut PubSubSink,
     subscribed: &mut BTreeSet<String>,
 ) -> bool {
-    let names = subscriptions.names();
+    let names: BTreeSet<String> = subscriptions.channels.lock().by_name.keys().cloned().collect();
     let removed: Vec<String> = subscribed.difference(&names).cloned().collect();
     if !removed.is_empty() {
         subscribed.retain(|name| names.contains(name));
