@@ -41,15 +41,15 @@ pub(crate) struct Opened {
 
 #[derive(Clone)]
 pub(crate) struct Endpoint {
-    address: Address,
-    named_by: NamedBy,
-    tls: Option<TlsClient>,
+    pub(super) address: Address,
+    pub(super) named_by: NamedBy,
+    pub(super) tls: Option<TlsClient>,
     /// The database, protocol, user and password from the URL.
-    login: RedisConnectionInfo,
+    pub(super) login: RedisConnectionInfo,
     /// Provides the user and password for each new connection.
-    credentials: Option<Credentials>,
+    pub(super) credentials: Option<Credentials>,
     /// A simulated network for tests. If `None`, the operating system's sockets are used.
-    network: Option<Arc<dyn Network>>,
+    pub(super) network: Option<Arc<dyn Network>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,23 +83,6 @@ fn connection_config() -> AsyncConnectionConfig {
 }
 
 impl Endpoint {
-    pub(crate) fn new(
-        address: Address,
-        tls: Option<TlsClient>,
-        login: RedisConnectionInfo,
-        credentials: Option<Credentials>,
-        network: Option<Arc<dyn Network>>,
-    ) -> Self {
-        Self {
-            address,
-            named_by: NamedBy::Url,
-            tls,
-            login,
-            credentials,
-            network,
-        }
-    }
-
     pub(crate) fn with_address(&self, host: &str, port: u16, named_by: NamedBy) -> Self {
         let host = host.to_owned();
         Self {
@@ -107,23 +90,6 @@ impl Endpoint {
             named_by,
             ..self.clone()
         }
-    }
-
-    pub(crate) fn with_login(&self, login: RedisConnectionInfo) -> Self {
-        Self {
-            login,
-            credentials: None,
-            ..self.clone()
-        }
-    }
-
-    pub(crate) fn without_database(&self) -> Self {
-        let login = self.login.clone().set_db(0);
-        Self { login, ..self.clone() }
-    }
-
-    pub(crate) fn has_password(&self) -> bool {
-        self.credentials.is_some() || self.login.password().is_some()
     }
 
     /// `host:port`, or the path of the socket. Contains no secret.
@@ -145,15 +111,6 @@ impl Endpoint {
             }
             _ => "",
         }
-    }
-
-    /// Returns the URL's user and whether the URL has a password, or `None` if both come from the
-    /// application's `credentials` callback.
-    pub(crate) fn url_login(&self) -> Option<(&str, bool)> {
-        let user = self.login.username().unwrap_or("default");
-        self.credentials
-            .is_none()
-            .then(|| (user, self.login.password().is_some()))
     }
 
     /// Opens a connection for commands.
@@ -184,9 +141,8 @@ impl Endpoint {
     pub(crate) async fn subscribe(&self) -> BackendResult<PubSub> {
         let login = self.login().await?;
         let stream = self.open_stream(None).await?;
-        PubSub::new(&login, stream)
-            .await
-            .map_err(|error| self.login_failure(error))
+        let connected = PubSub::new(&login, stream).await;
+        connected.map_err(|error| self.login_failure(error))
     }
 
     pub(crate) async fn login(&self) -> BackendResult<RedisConnectionInfo> {
@@ -198,11 +154,8 @@ impl Endpoint {
             return Ok(self.login.clone());
         };
         let (user, password) = credentials.fetch(timeout).await.map_err(|error| {
-            self.connect_failure(
-                "",
-                "could not get a user and password from the `credentials` callback",
-                error,
-            )
+            let what = "could not get a user and password from the `credentials` callback";
+            self.connect_failure("", what, error)
         })?;
         let login = self.login.clone().set_password(password);
         // An empty user name means the default user, as in a URL.
@@ -260,12 +213,11 @@ impl Endpoint {
             let secured = tls.connect(host, stream).await;
             secured.map_err(|error| self.connect_failure(origin, tls::advice(&error).unwrap_or("TLS failed"), error))
         };
-        let on_timeout = || BackendError {
-            reason: format!(
+        let on_timeout = || {
+            BackendError::transient(format!(
                 "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this port, begin the URL with `redis` instead of `rediss`",
                 self.address
-            ),
-            ..no_reply("connecting to", Applied::No)
+            ))
         };
         with_deadline(deadline, handshake, on_timeout).await
     }
@@ -320,32 +272,21 @@ impl Endpoint {
     }
 
     fn login_failure(&self, error: RedisError) -> BackendError {
-        let failure = classify(error);
-        let (kind, hint) = if self.credentials.is_some() && is_login_refused(&failure) {
+        let mut failure = classify(error);
+        failure.applied = Applied::No;
+        failure.reason = format!("cannot connect to {}: {}", self.address, failure.reason);
+        if self.credentials.is_some() && is_login_refused(&failure) {
             // Retryable, because the `credentials` callback may return a valid login next time.
-            (
-                BackendErrorKind::Transient,
-                "; check the user and password that the `credentials` callback returns",
-            )
-        } else {
-            (failure.kind, "")
-        };
-        BackendError {
-            kind,
-            applied: Applied::No,
-            reason: format!("cannot connect to {}: {}{hint}", self.address, failure.reason),
-            source: failure.source,
+            failure.kind = BackendErrorKind::Transient;
+            failure.reason += "; check the user and password that the `credentials` callback returns";
         }
+        failure
     }
 
     fn connect_timeout(&self) -> BackendError {
         let failure = no_reply("connecting to", Applied::No);
-        let reason = format!(
-            "cannot connect to {}{}: {}",
-            self.address,
-            self.origin(),
-            failure.reason
-        );
+        let origin = self.origin();
+        let reason = format!("cannot connect to {}{origin}: {}", self.address, failure.reason);
         BackendError { reason, ..failure }
     }
 }

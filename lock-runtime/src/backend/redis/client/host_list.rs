@@ -38,13 +38,9 @@ impl<'a> HostList<'a> {
         }
         let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
         if let Some(index) = hosts.iter().position(|host| host.is_empty()) {
-            return Err(invalid(
-                "host",
-                format!(
-                    "entry {} of the host list is empty; write `host:port,host:port,host:port`",
-                    index + 1
-                ),
-            ));
+            let entry = index + 1;
+            let reason = format!("entry {entry} of the host list is empty; write `host:port,host:port,host:port`");
+            return Err(invalid("host", reason));
         }
         Ok(Self {
             scheme,
@@ -72,16 +68,7 @@ impl<'a> HostList<'a> {
     }
 
     pub(crate) fn urls(&self) -> Result<Vec<Url>, LockError> {
-        let Self {
-            scheme,
-            credentials,
-            path,
-            rest,
-            ..
-        } = self;
-        self.hosts
-            .iter()
-            .map(|host| parse(&format!("{scheme}://{credentials}{host}{path}{rest}")))
-            .collect()
+        let url = |host| format!("{}://{}{host}{}{}", self.scheme, self.credentials, self.path, self.rest);
+        self.hosts.iter().map(|host| parse(&url(host))).collect()
     }
 }

@@ -22,7 +22,7 @@ use super::error::{classify, is_login_refused, no_reply};
 use super::reply::{text, unexpected};
 use super::url::{self, Sentinel};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, invalid};
 use crate::background::runtime::boxed;
 use crate::error::LockError;
 use crate::mutex::Mutex;
@@ -37,13 +37,15 @@ const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+pub(crate) struct SentinelLocator(Arc<Sentinels>);
+
 struct Sentinels {
     service: String,
     sentinels: Vec<Sentinel>,
     /// The settings and credentials for the master. Its address is replaced by the one that the
     /// sentinels report.
     master: Endpoint,
-    failover_epoch: Arc<watch::Sender<u64>>,
+    failover_epoch: watch::Sender<u64>,
     /// Incremented on each failover, because the new master may lack the latest writes.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     /// The master that the most recent connection used.
@@ -66,16 +68,12 @@ impl SentinelLocator {
             sentinels.push(sentinel);
             master = Some(its_master);
         }
+        let no_sentinel = "the URL lists no sentinel; write for example `redis+sentinel://host:26379/mymaster`";
         Ok(Self(Arc::new(Sentinels {
             service: service.to_owned(),
             sentinels,
-            master: master.ok_or_else(|| {
-                crate::backend::invalid(
-                    "host",
-                    "the URL lists no sentinel; write for example `redis+sentinel://host:26379/mymaster`",
-                )
-            })?,
-            failover_epoch: Arc::new(watch::Sender::new(0)),
+            master: master.ok_or_else(|| invalid("host", no_sentinel))?,
+            failover_epoch: watch::Sender::new(0),
             data_loss_epoch,
             current: Mutex::default(),
             is_watching: AtomicBool::new(false),
@@ -88,11 +86,8 @@ impl Sentinels {
     /// decide the result.
     async fn master(&self) -> BackendResult<(String, u16)> {
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
-        let mut replies: FuturesUnordered<_> = self
-            .sentinels
-            .iter()
-            .map(|sentinel| query_master(sentinel, &self.service))
-            .collect();
+        let query = |sentinel| query_master(sentinel, &self.service);
+        let mut replies: FuturesUnordered<_> = self.sentinels.iter().map(query).collect();
         let mut votes: HashMap<Option<(String, u16)>, usize> = HashMap::new();
         let mut last = None;
         while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
@@ -134,11 +129,7 @@ impl Sentinels {
     }
 
     fn addresses(&self) -> String {
-        let addresses: Vec<String> = self
-            .sentinels
-            .iter()
-            .map(|sentinel| sentinel.with_own_login.address())
-            .collect();
+        let addresses: Vec<String> = self.sentinels.iter().map(|sentinel| sentinel[0].address()).collect();
         addresses.join(", ")
     }
 
@@ -169,14 +160,6 @@ impl Sentinels {
         // The requests that a change of `data_loss_epoch` triggers then go to the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
-    }
-}
-
-pub(crate) struct SentinelLocator(Arc<Sentinels>);
-
-impl Sentinel {
-    fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        std::iter::once(&self.with_own_login).chain(&self.with_master_login)
     }
 }
 
@@ -225,7 +208,7 @@ impl ServerLocator for SentinelLocator {
 /// service.
 async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient("");
-    for endpoint in sentinel.endpoints() {
+    for endpoint in sentinel {
         match query_endpoint(endpoint, service).await {
             // The sentinel may have refused the login, so try again with the master's credentials.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
@@ -252,7 +235,7 @@ async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Opt
 /// Follows the failover messages of one sentinel, until the backend is dropped.
 async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
     while sentinels.strong_count() > 0 {
-        for endpoint in sentinel.endpoints() {
+        for endpoint in &sentinel {
             if let Ok(Ok(mut connection)) = timeout(REPLY_TIMEOUT, endpoint.subscribe()).await
                 && let Ok(Ok(())) = timeout(REPLY_TIMEOUT, connection.subscribe("+switch-master")).await
             {

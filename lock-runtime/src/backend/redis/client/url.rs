@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use url::{Host, Url};
 
-use super::endpoint::{Address, Endpoint};
+use super::endpoint::{Address, Endpoint, NamedBy};
 use super::error::{add_address, is_login_refused};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, invalid};
@@ -28,31 +28,31 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         (tcp_address(url)?, tcp_login(url)?)
     };
     if url.fragment().is_some() {
-        return Err(invalid(
-            "fragment",
-            "`#…` is not supported, so remove it; instead of `#insecure`, use `Tls::danger_accept_any_certificate`",
-        ));
+        let reason =
+            "`#…` is not supported, so remove it; instead of `#insecure`, use `Tls::danger_accept_any_certificate`";
+        return Err(invalid("fragment", reason));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
-        return Err(LockError::invalid_option(
-            None,
-            "credentials",
-            "the URL also has a user or a password; remove them from the URL",
-        ));
+        let reason = "the URL also has a user or a password; remove them from the URL";
+        return Err(LockError::invalid_option(None, "credentials", reason));
     }
     let tls = if url.scheme() == "rediss" {
         Some(settings.tls_client()?)
     } else if settings.tls.is_some() {
         // Reject the URL instead of ignoring the certificates: the user expects encryption.
-        return Err(invalid(
-            "scheme",
-            "certificates were given (`tls`), but this URL does not use TLS; begin it with `rediss`",
-        ));
+        let reason = "certificates were given (`tls`), but this URL does not use TLS; begin it with `rediss`";
+        return Err(invalid("scheme", reason));
     } else {
         None
     };
-    let (credentials, network) = (settings.credentials.clone(), settings.network.clone());
-    Ok(Endpoint::new(address, tls, login, credentials, network))
+    Ok(Endpoint {
+        address,
+        named_by: NamedBy::Url,
+        tls,
+        login,
+        credentials: settings.credentials.clone(),
+        network: settings.network.clone(),
+    })
 }
 
 fn tcp_address(url: &Url) -> Result<Address, LockError> {
@@ -61,17 +61,14 @@ fn tcp_address(url: &Url) -> Result<Address, LockError> {
         Some(Host::Ipv6(address)) => address.to_string(),
         Some(Host::Ipv4(address)) => address.to_string(),
         _ => {
-            return Err(invalid(
-                "host",
-                "it is missing; write for example `redis://127.0.0.1:6379`",
-            ));
+            let reason = "it is missing; write for example `redis://127.0.0.1:6379`";
+            return Err(invalid("host", reason));
         }
     };
     if host == "0.0.0.0" || host == "::" {
-        return Err(invalid(
-            "host",
-            format!("{host} is an address to listen on, not to connect to; write `127.0.0.1` for this machine"),
-        ));
+        let reason =
+            format!("{host} is an address to listen on, not to connect to; write `127.0.0.1` for this machine");
+        return Err(invalid("host", reason));
     }
     let port = url.port().unwrap_or(DEFAULT_PORT);
     Ok(Address::Tcp { host, port })
@@ -98,10 +95,8 @@ fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
 #[cfg(unix)]
 fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
     if url.host_str().is_some_and(|host| !host.is_empty()) {
-        return Err(invalid(
-            "path",
-            "it must be absolute; write three slashes, `unix:///path/of/the.sock`",
-        ));
+        let reason = "it must be absolute; write three slashes, `unix:///path/of/the.sock`";
+        return Err(invalid("path", reason));
     }
     let path = match url.to_file_path() {
         Ok(path) if !url.path().trim_matches('/').is_empty() => path,
@@ -125,25 +120,17 @@ fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
 
 #[cfg(not(unix))]
 fn unix(_url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
-    Err(invalid(
-        "scheme",
-        "there are no Unix sockets on this platform; write `redis://host:port`",
-    ))
+    let reason = "there are no Unix sockets on this platform; write `redis://host:port`";
+    Err(invalid("scheme", reason))
 }
 
 fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// A sentinel's endpoints, one for each set of credentials that it may accept.
-#[derive(Clone)]
-pub(crate) struct Sentinel {
-    /// Uses the sentinel's own user and password, if any.
-    pub(crate) with_own_login: Endpoint,
-    /// The fallback, which logs in to the sentinel with the master's user and password. `None` if
-    /// the sentinel has its own password, or if the master has no password.
-    pub(crate) with_master_login: Option<Endpoint>,
-}
+/// A sentinel's endpoints, one for each login that it may accept, in the order in which to try
+/// them. There is at least one, and all have the same address.
+pub(crate) type Sentinel = Vec<Endpoint>;
 
 /// Creates the endpoints for a sentinel and for its master. The master's endpoint has a placeholder
 /// address, which must be replaced by the one that the sentinels report.
@@ -170,40 +157,37 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
         }
     }
     let master = endpoint(&master_url, settings)?;
-    let as_master = (sentinel_login.password().is_none() && master.has_password()).then(|| master.without_database());
-    let sentinel = Sentinel {
-        with_own_login: master.with_login(sentinel_login),
-        with_master_login: as_master,
-    };
+    let has_own_password = sentinel_login.password().is_some();
+    let mut sentinel = vec![Endpoint {
+        login: sentinel_login,
+        credentials: None,
+        ..master.clone()
+    }];
+    // A sentinel without its own password in the URL may accept the master's.
+    if !has_own_password && (master.credentials.is_some() || master.login.password().is_some()) {
+        let mut as_master = master.clone();
+        as_master.login = as_master.login.set_db(0);
+        sentinel.push(as_master);
+    }
     Ok((sentinel, master))
 }
 
 /// Parses the query into names and values. A `+` is not decoded, because in a password it is more
 /// likely a literal `+` than a space (`%20`).
 fn query(url: &Url) -> Result<Vec<(Cow<'_, str>, String)>, LockError> {
-    let pairs = url
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .filter(|pair| !pair.is_empty());
-    pairs
-        .map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((percent_decode_str(name).decode_utf8_lossy(), decoded("query", value)?))
-        })
-        .collect()
+    let query = url.query().unwrap_or_default();
+    let mut pairs = Vec::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        pairs.push((percent_decode_str(name).decode_utf8_lossy(), decoded("query", value)?));
+    }
+    Ok(pairs)
 }
 
 fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
-    percent_decode_str(text)
-        .decode_utf8()
-        .map(Cow::into_owned)
-        .map_err(|_| {
-            invalid(
-                part,
-                "it is not valid UTF-8 after percent-decoding; encode a literal `%` as `%25`",
-            )
-        })
+    let reason = "it is not valid UTF-8 after percent-decoding; encode a literal `%` as `%25`";
+    let text = percent_decode_str(text).decode_utf8();
+    text.map(Cow::into_owned).map_err(|_| invalid(part, reason))
 }
 
 /// Builds the error for an unknown query parameter. If the query contains an `@`, it may really be
@@ -231,12 +215,9 @@ fn database(number: &str) -> Result<i64, LockError> {
     if number.is_empty() {
         return Ok(0);
     }
-    number.parse::<u32>().map(i64::from).map_err(|_| {
-        invalid(
-            "database",
-            "it is not a number; write for example `redis://host:6379/0`",
-        )
-    })
+    let reason = "it is not a number; write for example `redis://host:6379/0`";
+    let number: u32 = number.parse().map_err(|_| invalid("database", reason))?;
+    Ok(number.into())
 }
 
 /// Converts a connection failure into the error that `connect` returns.
@@ -284,22 +265,19 @@ pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint
 fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     let address = endpoint.address();
     let missing = || {
-        invalid(
-            "password",
-            format!("it is missing, and the server at {address} requires one"),
-        )
+        let reason = format!("it is missing, and the server at {address} requires one");
+        invalid("password", reason)
     };
-    if is_login_refused(&failure)
-        && let Some((user, has_password)) = endpoint.url_login()
-    {
-        return if has_password {
-            let reason = format!(
-                "the server at {address} refused this password or the user `{user}`; if the server has no password, leave it out"
-            );
-            invalid("password", reason)
-        } else {
-            missing()
-        };
+    // The URL is not at fault if the login comes from the `credentials` callback.
+    if is_login_refused(&failure) && endpoint.credentials.is_none() {
+        if endpoint.login.password().is_none() {
+            return missing();
+        }
+        let user = endpoint.login.username().unwrap_or("default");
+        let reason = format!(
+            "the server at {address} refused this password or the user `{user}`; if the server has no password, leave it out"
+        );
+        return invalid("password", reason);
     }
     if failure.reason.contains("lead to one server") {
         return invalid("host and port", failure.reason);
@@ -314,10 +292,8 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
                 "the Redis user may not select a database; grant it `+select`, or remove the database number from the URL",
             );
         }
-        return invalid(
-            "database",
-            format!("the server at {address} has no database with this number"),
-        );
+        let reason = format!("the server at {address} has no database with this number");
+        return invalid("database", reason);
     }
     let hint = endpoint.scheme_hint(&failure);
     LockError::backend(None, add_address(failure.reason, &address) + hint, failure.source)
