@@ -370,10 +370,8 @@ impl Batch {
             let first = commands.len();
             match operation {
                 Operation::Merged(call, Merge::InOrder(merge)) => {
-                    places.push(Place::Merged {
-                        script: first,
-                        index: in_order.len(),
-                    });
+                    let index = in_order.len();
+                    places.push(Place::Merged { script: first, index });
                     in_order.push((call, merge));
                 }
                 Operation::SetNx { set, stream } => {
@@ -402,10 +400,8 @@ impl Batch {
                     commands.add_command(command);
                 }
                 Operation::Commands(each) => {
-                    places.push(Place::Commands {
-                        first,
-                        count: each.len(),
-                    });
+                    let count = each.len();
+                    places.push(Place::Commands { first, count });
                     for command in each {
                         commands.add_command(command);
                     }
@@ -422,17 +418,8 @@ impl Batch {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             // NOMKSTREAM: only a script may create the stream, because the first id must exceed all
             // fencing tokens issued before.
-            commands.add_command(command((
-                "XADD",
-                &*stream,
-                "NOMKSTREAM",
-                "MAXLEN",
-                "~",
-                kept,
-                "*",
-                "f",
-                "",
-            )));
+            let xadd = ("XADD", &*stream, "NOMKSTREAM", "MAXLEN", "~", kept, "*", "f", "");
+            commands.add_command(command(xadd));
         }
         Self {
             commands,
@@ -458,11 +445,8 @@ impl Batch {
         let mut sets = shared.sets_in_a_row.load(Ordering::Relaxed);
         for place in &self.places {
             if let Place::SetNx { set, .. } = place {
-                sets = if replies.get(*set) == Some(&Value::Nil) {
-                    sets.saturating_add(1)
-                } else {
-                    0
-                };
+                let was_free = replies.get(*set) == Some(&Value::Nil);
+                sets = if was_free { sets.saturating_add(1) } else { 0 };
             }
         }
         shared.sets_in_a_row.store(sets, Ordering::Relaxed);

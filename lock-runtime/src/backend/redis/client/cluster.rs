@@ -167,10 +167,8 @@ impl Cluster {
         let mut addresses: Vec<_> = map.masters.iter().flatten().collect();
         addresses.sort_unstable();
         addresses.dedup();
-        Ok(addresses
-            .into_iter()
-            .filter_map(|address| map.nodes.get(address).map(|(_, node)| node.clone()))
-            .collect())
+        let nodes = addresses.into_iter().filter_map(|address| map.nodes.get(address));
+        Ok(nodes.map(|(_, node)| node.clone()).collect())
     }
 
     /// Returns a locator for subscriptions. Any node will do, because a published message reaches
@@ -184,9 +182,8 @@ struct AnyNode(Arc<ClusterShared>);
 
 impl ServerLocator for AnyNode {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
-        let endpoints = self.0.endpoints();
         // Choose at random, so that the next attempt can avoid a node that is down.
-        let endpoint = fastrand::choice(endpoints).ok_or_else(no_node);
+        let endpoint = fastrand::choice(self.0.endpoints()).ok_or_else(no_node);
         Box::pin(std::future::ready(endpoint))
     }
 }
@@ -211,9 +208,8 @@ impl ServerLocator for NodeLocator {
             };
             while let Some(background) = cluster.background.get() {
                 let version = cluster.map.lock().version;
-                cluster
-                    .refresh(version, &Deadline::after(&background, REPLY_TIMEOUT))
-                    .await;
+                let deadline = Deadline::after(&background, REPLY_TIMEOUT);
+                cluster.refresh(version, &deadline).await;
                 if !is_master(&cluster) {
                     return;
                 }
@@ -237,13 +233,12 @@ impl ClusterShared {
     }
 
     fn node(&self, address: &str) -> BackendResult<ReplicatedServer> {
-        let mut map = self.map.lock();
-        self.get_or_add_node(&mut map, address).map(|(_, node)| node)
+        self.get_or_add_node(&mut self.map.lock(), address)
     }
 
-    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<(Endpoint, ReplicatedServer)> {
-        if let Some(known) = map.nodes.get(address) {
-            return Ok(known.clone());
+    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<ReplicatedServer> {
+        if let Some((_, node)) = map.nodes.get(address) {
+            return Ok(node.clone());
         }
         let (host, port) = address
             .rsplit_once(':')
@@ -264,8 +259,8 @@ impl ClusterShared {
             // runtime would need one to every node.
             false,
         );
-        map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));
-        Ok((endpoint, node))
+        map.nodes.insert(Arc::from(address), (endpoint, node.clone()));
+        Ok(node)
     }
 
     fn record_moved(&self, slot: u16, address: &str) {
@@ -325,14 +320,13 @@ impl ClusterShared {
         let read = async {
             let connection = self.node(&address)?.connection(deadline).await?;
             let reply = connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
-            parse_masters(&reply, &address)
+            parse_masters(&reply, &address).ok_or_else(|| reply::unexpected(&reply))
         };
-        read.await.map_err(|failure| match failure.kind {
-            BackendErrorKind::Permanent => failure,
-            _ => BackendError {
-                reason: add_address(failure.reason, &address),
-                ..failure
-            },
+        read.await.map_err(|mut failure| {
+            if failure.kind != BackendErrorKind::Permanent {
+                failure.reason = add_address(failure.reason, &address);
+            }
+            failure
         })
     }
 
@@ -382,44 +376,38 @@ impl SlotMap {
 
 /// Parses the reply to CLUSTER SLOTS into the address of each slot's master. Each entry of the
 /// reply has a range's first slot, its last slot, its master, and then its replicas.
-fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<Arc<str>>>> {
-    let unexpected = || reply::unexpected(reply);
-    let Value::Array(ranges) = reply else {
-        return Err(unexpected());
-    };
+fn parse_masters(reply: &Value, ask_address: &str) -> Option<Vec<Option<Arc<str>>>> {
+    let asked_host = ask_address.rsplit_once(':').map_or(ask_address, |(host, _)| host);
     let mut masters = vec![None; usize::from(SLOTS)];
-    for range in ranges {
-        let Value::Array(parts) = range else {
-            return Err(unexpected());
+    for range in array(reply)? {
+        let [Value::Int(first), Value::Int(last), master, ..] = array(range)? else {
+            return None;
         };
-        let [Value::Int(first), Value::Int(last), Value::Array(master), ..] = parts.as_slice() else {
-            return Err(unexpected());
-        };
-        let [host, Value::Int(port), more @ ..] = master.as_slice() else {
-            return Err(unexpected());
+        let [host, Value::Int(port), more @ ..] = array(master)? else {
+            return None;
         };
         let named = |host: &Value| match host {
             Value::BulkString(host) if !is_unnamed(host) => Some(String::from_utf8_lossy(host).into_owned()),
             _ => None,
         };
+        let host = named(host).or_else(|| named(announced_ip(more)?));
         // According to the CLUSTER SLOTS documentation, a missing host means the host that received
         // the command.
-        let same = || {
-            ask_address
-                .rsplit_once(':')
-                .map_or(ask_address, |(host, _)| host)
-                .to_owned()
-        };
-        let host = named(host).or_else(|| named(announced_ip(more)?)).unwrap_or_else(same);
+        let host = host.as_deref().unwrap_or(asked_host);
         let address: Arc<str> = Arc::from(format!("{host}:{port}"));
-        let (Ok(first), Ok(last)) = (usize::try_from(*first), usize::try_from(*last)) else {
-            return Err(unexpected());
-        };
+        let (first, last) = (usize::try_from(*first).ok()?, usize::try_from(*last).ok()?);
         for slot in masters.iter_mut().take(last + 1).skip(first) {
             *slot = Some(Arc::clone(&address));
         }
     }
-    Ok(masters)
+    Some(masters)
+}
+
+fn array(reply: &Value) -> Option<&[Value]> {
+    match reply {
+        Value::Array(parts) => Some(parts),
+        _ => None,
+    }
 }
 
 /// Returns true for the placeholders that a node announces when it has no host name.
@@ -430,10 +418,7 @@ fn is_unnamed(host: &[u8]) -> bool {
 /// Finds a node's IP address in a CLUSTER SLOTS reply. `more` holds the node's fields after the
 /// port: its id and, since Redis 7, a list of name-value pairs.
 fn announced_ip(more: &[Value]) -> Option<&Value> {
-    let Some(Value::Array(names)) = more.get(1) else {
-        return None;
-    };
-    field(names, "ip")
+    field(array(more.get(1)?)?, "ip")
 }
 
 fn can_wait(deadline: &Deadline) -> bool {

@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use futures_util::future::{Either, select};
-use redis::aio::MultiplexedConnection;
 use redis::{Cmd, RedisError, Value};
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{Batcher, Operation};
+use super::batch::Operation;
 use super::connection_pool::ConnectionsShared;
 use super::endpoint::Opened;
-use super::error::{classify, code, is_forbidden, no_reply};
+use super::error::{CLUSTER_NODE, classify, code, is_forbidden, no_reply};
 use super::native_commands::NativeCommands;
 use super::script::{Merge, ScriptCall};
 use crate::backend::backlog::{Sheddable, overloaded};
@@ -37,11 +36,7 @@ pub(crate) struct Connection {
 // these fields (false sharing).
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
-    multiplexed: MultiplexedConnection,
-    batcher: Batcher,
-    /// Shows whether the socket's I/O task is still running: this reference can be upgraded only
-    /// until the task ends.
-    driver: Weak<()>,
+    opened: Opened,
     /// The number of failovers that the client had seen when this connection was opened. If that
     /// number has grown since, the connection leads to a former master.
     pub(crate) failover_epoch: u64,
@@ -68,9 +63,7 @@ impl Connection {
         failover_epoch: u64,
     ) -> Self {
         let state = ConnectionState {
-            multiplexed: opened.connection,
-            batcher: opened.batcher,
-            driver: opened.driver,
+            opened,
             failover_epoch,
             opened_at: connections.now(),
             connections: Arc::downgrade(connections),
@@ -95,7 +88,7 @@ impl Connection {
     /// Returns a counter that increases as replies arrive, including replies to requests that have
     /// timed out.
     pub(crate) fn progress(&self) -> u64 {
-        self.state.replies.load(Ordering::Relaxed) + self.state.batcher.answered()
+        self.state.replies.load(Ordering::Relaxed) + self.state.opened.batcher.answered()
     }
 
     /// Makes a stalled connection usable again after it has received a reply.
@@ -120,11 +113,8 @@ impl Connection {
     }
 
     pub(crate) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
-        match self
-            .state
-            .native_commands
-            .and_then(|plain| plain.delete_if_equal(key, &value))
-        {
+        let native = self.state.native_commands;
+        match native.and_then(|native| native.delete_if_equal(key, &value)) {
             Some(command) => Operation::Command(command),
             None => Operation::Delete {
                 key: key.to_owned(),
@@ -136,24 +126,21 @@ impl Connection {
     /// Returns false if the connection's runtime has shut down, or the server has closed the
     /// connection.
     pub(crate) fn is_open(&self) -> bool {
-        self.state.driver.strong_count() > 0
+        self.state.opened.driver.strong_count() > 0
     }
 
     /// Runs a script by its hash. If the server has not cached the script (after a restart, a
     /// failover or SCRIPT FLUSH), the call is sent again with the source.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        let again = match self
-            .send(call.by_hash(), call.merge(), call.sheddable(), deadline)
-            .await
-        {
+        let again = match self.send(call.by_hash(), call.merge, call.sheddable, deadline).await {
             Err(CommandError::NoScript) => call.with_source(),
             // The batcher may have merged this call with others into one script call. The server
             // rejects that whole call if the user may not access one of its keys, so retry this
             // call unmerged.
-            Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
+            Err(CommandError::Other(failure)) if call.merge.is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
-        Box::pin(self.send(&again, None, call.sheddable(), deadline)).await
+        Box::pin(self.send(&again, None, call.sheddable, deadline)).await
     }
 
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
@@ -169,14 +156,14 @@ impl Connection {
     ) -> Result<Value, CommandError> {
         let reply = pin!(async {
             if self.is_busy() {
-                let operation = |command| match merge {
-                    Some(merge) => Operation::Merged(command, merge),
-                    None => Operation::Command(command),
+                let operation = match merge {
+                    Some(merge) => Operation::Merged(command.clone(), merge),
+                    None => Operation::Command(command.clone()),
                 };
-                let replies = self.state.batcher.send(operation(command.clone()), sheddable).await?;
+                let replies = self.state.opened.batcher.send(operation, sheddable).await?;
                 return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
             }
-            let mut multiplexed = self.state.multiplexed.clone();
+            let mut multiplexed = self.state.opened.connection.clone();
             Box::pin(async move { multiplexed.send_packed_command(command).await })
                 .await
                 .map(Some)
@@ -191,23 +178,22 @@ impl Connection {
         operation: Operation,
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
-        let batcher = &self.state.batcher;
+        let batcher = &self.state.opened.batcher;
         // Box the large `send_alone` future, so that batched requests do not pay for copying it.
         let replies = pin!(async {
             if self.is_busy() {
                 let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
                 return batcher.send(operation, sheddable).await;
             }
-            Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation))
-                .await
-                .map(Some)
+            let connection = self.state.opened.connection.clone();
+            Box::pin(batcher.send_alone(connection, operation)).await.map(Some)
         });
         let replies = self.exchange(replies, deadline).await?.ok_or_else(overloaded)?;
         Ok(replies.into_values().map(|reply| self.check(reply)))
     }
 
     fn is_busy(&self) -> bool {
-        self.state.in_flight.load(Ordering::Relaxed) > MAX_UNBATCHED || self.state.batcher.has_unsent()
+        self.state.in_flight.load(Ordering::Relaxed) > MAX_UNBATCHED || self.state.opened.batcher.has_unsent()
     }
 
     fn check(&self, reply: Value) -> Result<Value, CommandError> {
@@ -275,18 +261,11 @@ impl Connection {
 
     fn command_error(&self, error: RedisError) -> CommandError {
         let (error, is_broken) = parse_error(error);
-        if is_broken {
-            self.discard(matches!(error, CommandError::Unavailable(_)));
-        }
-        error
-    }
-
-    /// Removes the connection from its pool. Set `same_server` if a reconnect would probably reach
-    /// the same server. The pool then delays the reconnect, to avoid reconnecting on every error.
-    fn discard(&self, same_server: bool) {
-        if let Some(connections) = self.state.connections.upgrade() {
+        if is_broken && let Some(connections) = self.state.connections.upgrade() {
+            let same_server = matches!(error, CommandError::Unavailable(_));
             connections.discard(self, same_server);
         }
+        error
     }
 }
 
@@ -358,9 +337,7 @@ impl From<CommandError> for BackendError {
             CommandError::NoScript => Self::transient(
                 "the Redis server replied NOSCRIPT (unknown script), although it was just sent the script; try again",
             ),
-            CommandError::Moved(_) | CommandError::Ask(_) => {
-                Self::permanent("this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port")
-            }
+            CommandError::Moved(_) | CommandError::Ask(_) => Self::permanent(CLUSTER_NODE),
         }
     }
 }

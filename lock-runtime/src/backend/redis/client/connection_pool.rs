@@ -137,7 +137,7 @@ impl Connections {
 
     /// Returns the background connection, waiting until the deadline for it to open. Cancel safe.
     pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        let connected = deadline.limit(ConnectionsShared::connect(&self.0)).await;
+        let connected = deadline.limit(self.0.connect()).await;
         connected.map_err(|_| self.0.connect_timeout())?
     }
 
@@ -180,7 +180,7 @@ impl Connections {
         let previous = runtime.connection.take();
         drop(guard);
         drop(previous);
-        background.spawn(ConnectionsShared::open_on_caller_runtime(Arc::clone(&self.0), caller));
+        background.spawn(Arc::clone(&self.0).open_on_caller_runtime(caller));
         None
     }
 
@@ -203,13 +203,13 @@ impl ConnectionsShared {
         self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
     }
 
-    async fn connect(this: &Arc<Self>) -> BackendResult<Connection> {
-        let guard = Arc::clone(&this.connecting).lock_owned().await;
-        if let Some(connection) = this.current_connection() {
+    async fn connect(self: &Arc<Self>) -> BackendResult<Connection> {
+        let guard = Arc::clone(&self.connecting).lock_owned().await;
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
-        let background = this.background.get().ok_or_else(runtime_ended)?;
-        let connecting = background.spawn(Self::connect_and_keep(Arc::clone(this), guard).with_current_subscriber());
+        let background = self.background.get().ok_or_else(runtime_ended)?;
+        let connecting = background.spawn(Arc::clone(self).connect_and_keep(guard).with_current_subscriber());
         connecting.await.map_err(|_| no_reply("connecting to", Applied::No))?
     }
 
@@ -219,13 +219,10 @@ impl ConnectionsShared {
         let failover_epoch = self.epoch();
         let open = || async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
-            let opened = async {
-                self.check_server(&endpoint, endpoint.open().await?, failover_epoch)
-                    .await
-            };
-            opened
-                .await
-                .map_err(|failure| url::explain_connect_failure(failure, &endpoint))
+            let explain = |failure| url::explain_connect_failure(failure, &endpoint);
+            let opened = endpoint.open().await.map_err(explain)?;
+            let checked = self.check_server(&endpoint, opened, failover_epoch).await;
+            checked.map_err(explain)
         };
         // Both branches are cancel safe.
         let result = tokio::select! {
@@ -293,7 +290,7 @@ impl ConnectionsShared {
         let stalled_at = self.now();
         while stalled.has_requests() {
             let replies = async {
-                let connection = Self::connect(self).await.ok()?;
+                let connection = self.connect().await.ok()?;
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
                     // Probe with HELLO: it needs no permissions, and even an error counts as a
@@ -378,21 +375,14 @@ impl ConnectionsShared {
             timeout(CHECK_TIMEOUT, NativeCommands::of(&mut other)),
         )
         .await;
-        match checked {
-            // If the detection of optional commands (HELLO) timed out, assume that there are none,
-            // and use scripts.
-            Ok(Ok(())) => Ok(Connection::new(
-                opened,
-                native_commands.unwrap_or_default(),
-                self,
-                failover_epoch,
-            )),
-            Ok(Err(failure)) => Err(BackendError {
-                applied: Applied::No,
-                ..failure
-            }),
-            Err(_) => Err(no_reply("waiting for the first reply from", Applied::No)),
+        let checked = checked.map_err(|_| no_reply("waiting for the first reply from", Applied::No))?;
+        if let Err(mut failure) = checked {
+            failure.applied = Applied::No;
+            return Err(failure);
         }
+        // If HELLO timed out, assume that there are no optional commands, and use scripts.
+        let native_commands = native_commands.unwrap_or_default();
+        Ok(Connection::new(opened, native_commands, self, failover_epoch))
     }
 
     pub(crate) fn now(&self) -> BootInstant {

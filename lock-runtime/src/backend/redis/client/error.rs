@@ -12,6 +12,9 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 /// need. `guide/servers.md` lists them for each topology.
 const PERMISSIONS: &str = "the Redis user lacks a permission; allow it these commands on the keys and channels of the namespace (`lock:*` by default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE. For the wait queue: TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM. For `shared`, `permits` and several keys, also: LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: SCAN, GETRANGE. The server replied";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
+const LOGIN_REFUSED: &str = "the Redis server refused the user or the password";
+pub(super) const CLUSTER_NODE: &str =
+    "this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
@@ -76,79 +79,54 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
     use BackendErrorKind::{Permanent, Transient, WrongType};
 
     if error.is_connection_refusal() {
-        return (
-            Transient,
-            No,
-            "nothing listens at the Redis server's address; is it running?",
-        );
+        let advice = "nothing listens at the Redis server's address; is it running?";
+        return (Transient, No, advice);
     }
     if detail_contains(error, "unknown command") {
         return (Permanent, No, unknown_command(error));
     }
     let Some(code) = code(error) else {
         return match error.kind() {
-            ErrorKind::AuthenticationFailed => (Permanent, No, "the Redis server refused the user or the password"),
+            ErrorKind::AuthenticationFailed => (Permanent, No, LOGIN_REFUSED),
             ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
             // The outcome is unknown: the `redis` crate returns the same error whether or not the
             // command was sent.
             _ => (Transient, Unknown, "the connection to the Redis server broke"),
         };
     };
+    let advice = match code {
+        "READONLY" => "the Redis server is a read-only replica; connect to the master",
+        "LOADING" => "the Redis server is still loading its data",
+        "MASTERDOWN" => {
+            "the Redis server is a replica that has lost the connection to its master; connect to the master"
+        }
+        "NOPERM" => PERMISSIONS,
+        "MOVED" | "ASK" | "CROSSSLOT" => CLUSTER_NODE,
+        "CLUSTERDOWN" => {
+            "the Redis Cluster is down: the key's hash slot currently has no master; check the nodes with CLUSTER INFO"
+        }
+        "TRYAGAIN" => "the key's hash slot is moving to another node of the Redis Cluster; try again",
+        "WRONGTYPE" => {
+            "a Redis key has an unexpected type; check whether another program writes keys in this namespace"
+        }
+        "OOM" => "the Redis server is out of memory (maxmemory)",
+        "NOAUTH" => "the Redis server requires a password; put it into the URL",
+        "WRONGPASS" => LOGIN_REFUSED,
+        "NOREPLICAS" => {
+            "the Redis server refuses writes, because fewer replicas are connected than its `min-replicas-to-write` requires"
+        }
+        "MISCONF" => "the Redis server refuses writes, because it cannot save to its disk; check the server's log",
+        "BUSY" => "the Redis server is blocked by a long-running script",
+        _ => return (Transient, applied_of_unknown(error), REFUSED),
+    };
+    let kind = match code {
+        "NOPERM" | "MOVED" | "ASK" | "CROSSSLOT" | "NOAUTH" | "WRONGPASS" => Permanent,
+        "WRONGTYPE" => WrongType,
+        _ => Transient,
+    };
     // An error reply means that nothing was applied: our scripts undo their writes before they
     // return one.
-    match code {
-        "READONLY" => (
-            Transient,
-            No,
-            "the Redis server is a read-only replica; connect to the master",
-        ),
-        "LOADING" => (Transient, No, "the Redis server is still loading its data"),
-        "MASTERDOWN" => (
-            Transient,
-            No,
-            "the Redis server is a replica that has lost the connection to its master; connect to the master",
-        ),
-        "NOPERM" => (Permanent, No, PERMISSIONS),
-        "MOVED" | "ASK" | "CROSSSLOT" => (
-            Permanent,
-            No,
-            "this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port",
-        ),
-        "CLUSTERDOWN" => (
-            Transient,
-            No,
-            "the Redis Cluster is down: the key's hash slot currently has no master; check the nodes with CLUSTER INFO",
-        ),
-        "TRYAGAIN" => (
-            Transient,
-            No,
-            "the key's hash slot is moving to another node of the Redis Cluster; try again",
-        ),
-        "WRONGTYPE" => (
-            WrongType,
-            No,
-            "a Redis key has an unexpected type; check whether another program writes keys in this namespace",
-        ),
-        "OOM" => (Transient, No, "the Redis server is out of memory (maxmemory)"),
-        "NOAUTH" => (
-            Permanent,
-            No,
-            "the Redis server requires a password; put it into the URL",
-        ),
-        "WRONGPASS" => (Permanent, No, "the Redis server refused the user or the password"),
-        "NOREPLICAS" => (
-            Transient,
-            No,
-            "the Redis server refuses writes, because fewer replicas are connected than its `min-replicas-to-write` requires",
-        ),
-        "MISCONF" => (
-            Transient,
-            No,
-            "the Redis server refuses writes, because it cannot save to its disk; check the server's log",
-        ),
-        "BUSY" => (Transient, No, "the Redis server is blocked by a long-running script"),
-        _ => (Transient, applied_of_unknown(error), REFUSED),
-    }
+    (kind, No, advice)
 }
 
 /// Returns the code of an error reply, or `None` if the error is not a reply from the server.

@@ -3,6 +3,7 @@
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value, cmd};
 
+use super::batch::command;
 use super::reply::{field, text};
 
 /// The optional commands that a server supports. This value exists only for servers that support
@@ -49,12 +50,10 @@ impl NativeCommands {
     /// Returns the command that deletes `key` if it has this value, or `None` if the server has no
     /// such command.
     pub(crate) fn delete_if_equal(self, key: &str, value: &str) -> Option<Cmd> {
-        let mut delete = Cmd::with_capacity(4, 256);
-        match self.conditional_delete? {
-            ConditionalDelete::DelIfEq => delete.arg(("DELIFEQ", key, value)),
-            ConditionalDelete::DelEx => delete.arg(("DELEX", key, "IFEQ", value)),
-        };
-        Some(delete)
+        Some(match self.conditional_delete? {
+            ConditionalDelete::DelIfEq => command(("DELIFEQ", key, value)),
+            ConditionalDelete::DelEx => command(("DELEX", key, "IFEQ", value)),
+        })
     }
 }
 

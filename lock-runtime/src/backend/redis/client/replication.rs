@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::{Cmd, Value, cmd};
 use tokio::sync::{Semaphore, watch};
 
-use super::batch::Operation;
+use super::batch::{Operation, command};
 use super::connection::{CommandError, Connection};
 use super::connection_pool::Connections;
 use super::endpoint::ServerLocator;
@@ -173,8 +173,6 @@ fn too_many_waits() -> BackendError {
 /// if the replicas do not confirm it.
 fn wait_command(replicas: usize, deadline: &Deadline) -> Cmd {
     let time = (deadline.left() / 2).min(MAX_WAIT_TIMEOUT);
-    let mut wait = cmd("WAIT");
     // At least 1 ms, because a timeout of 0 waits forever.
-    wait.arg(replicas).arg(time.as_millis().max(1).to_string());
-    wait
+    command(("WAIT", replicas, time.as_millis().max(1).to_string()))
 }

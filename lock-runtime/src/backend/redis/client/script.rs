@@ -19,8 +19,8 @@ pub(crate) struct LuaScript {
 pub(crate) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
-    sheddable: Option<Sheddable>,
-    merge: Option<Merge>,
+    pub(super) sheddable: Option<Sheddable>,
+    pub(super) merge: Option<Merge>,
 }
 
 /// How a batch merges several calls of the same script into one call. The merged call's reply is an
@@ -46,12 +46,9 @@ impl LuaScript {
 
     /// Starts a call with `count` keys. Pass the keys as the first arguments.
     pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
+        let hash = self.script.get_or_init(|| Script::new(self.text)).get_hash();
         let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
-        by_hash.arg((
-            "EVALSHA",
-            self.script.get_or_init(|| Script::new(self.text)).get_hash(),
-            count,
-        ));
+        by_hash.arg(("EVALSHA", hash, count));
         ScriptCall {
             script: self,
             by_hash,
@@ -75,15 +72,9 @@ impl ScriptCall {
     }
 
     /// Allows the call to be delayed or dropped when its connection is overloaded.
-    pub(crate) fn with_sheddable(self, sheddable: Sheddable) -> Self {
-        Self {
-            sheddable: Some(sheddable),
-            ..self
-        }
-    }
-
-    pub(crate) fn sheddable(&self) -> Option<Sheddable> {
-        self.sheddable
+    pub(crate) fn with_sheddable(mut self, sheddable: Sheddable) -> Self {
+        self.sheddable = Some(sheddable);
+        self
     }
 
     /// Allows the call to be merged with other calls of the same script in its batch. The keys of
@@ -95,21 +86,15 @@ impl ScriptCall {
         Self { merge, ..self }
     }
 
-    pub(crate) fn merge(&self) -> Option<Merge> {
-        self.merge
-    }
-
     pub(crate) fn by_hash(&self) -> &Cmd {
         &self.by_hash
     }
 
     /// Makes the call send the script's source instead of its hash. This saves a round trip if the
     /// server has not cached the script.
-    pub(crate) fn always_with_source(self) -> Self {
-        Self {
-            by_hash: self.with_source(),
-            ..self
-        }
+    pub(crate) fn always_with_source(mut self) -> Self {
+        self.by_hash = self.with_source();
+        self
     }
 
     pub(crate) fn into_command(self) -> Cmd {
