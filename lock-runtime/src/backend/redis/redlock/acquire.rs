@@ -10,10 +10,11 @@ use super::fan_out::FanOut;
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::{GrantedVotes, VoteCount, VoteResult};
-use super::server_requests::{QuorumRequest, Vote};
+use super::server_requests::{Vote, raise_fence_script, vote_script};
 use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;
+use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
 use crate::fence::Fence;
@@ -23,17 +24,13 @@ use crate::fence::Fence;
 /// lease.
 const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-fn vote_timeout(ttl: Duration) -> Duration {
-    (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
-}
-
 /// Requests one server's vote. If this future is dropped, the server may still grant the lock; the
 /// claim's release then frees it.
 pub(super) async fn request_vote(
     pending_claim: Arc<PendingClaim>,
     server: usize,
     member: RedisBackend,
-    request: Arc<QuorumRequest>,
+    request: Arc<ScriptCall>,
     timeout: Duration,
 ) -> BackendResult<Vote> {
     let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
@@ -82,18 +79,13 @@ impl QuorumServers {
             is_granted: false,
         };
         self.restart_guard.record_ttl(ttl);
-        let vote_timeout = vote_timeout(ttl).min(timeout);
+        let vote_timeout = (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1).min(timeout);
         let proposal = self.proposals.next();
-        let request = Arc::new(QuorumRequest::vote(claim, ttl, proposal));
-        let vote_of = |(server, member): (usize, &RedisBackend)| {
+        let request = Arc::new(vote_script(claim, ttl, proposal));
+        let mut votes = FanOut::new(self, &background, |server| {
             let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
-            request_vote(pending_claim, server, member.clone(), request, timeout)
-        };
-        let mut votes = FanOut::new(
-            self.members.iter().enumerate().map(vote_of),
-            &background,
-            self.releases.tasks(),
-        );
+            request_vote(pending_claim, server, self.members[server].clone(), request, timeout)
+        });
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
         // Once a majority has replied, wait for the other servers only until `limit`.
         let (mut replies, mut limit) = (0, None);
@@ -103,9 +95,12 @@ impl QuorumServers {
                 Some(limit) => background.timeout_at(limit, votes.next()).await,
             };
             match vote {
-                Ok(Some(vote)) => self.count_vote(&mut count, vote),
+                // This manager has released that holder, and the release is still on its way. So
+                // the vote is no conflict.
+                Ok(Some(Ok(Vote::Busy { holder, .. }))) if self.releases.is_released(&holder) => count.released += 1,
+                Ok(Some(vote)) => count.add(vote),
                 Ok(None) => break count.final_result(),
-                Err(_) => self.count_vote(&mut count, Err(late_vote())),
+                Err(_) => count.add(Err(late_vote())),
             }
             replies += 1;
             if replies == self.quorum() {
@@ -120,12 +115,18 @@ impl QuorumServers {
         let fence = match result {
             VoteResult::Granted(grants) => {
                 let elapsed = || clock.now().since(started_at);
-                let (fence, is_known) = self.fence(&grants, proposal, elapsed() <= vote_timeout);
-                if !is_known {
-                    self.raise_fence(claim, fence, timeout.saturating_sub(elapsed()))
-                        .await?;
+                let is_in_time = elapsed() <= vote_timeout;
+                self.observe_votes(&grants);
+                // A slow vote never uses `proposal`: the lock may have expired on some servers, and
+                // only `raise_fence` detects that.
+                if grants.is_counted && is_in_time {
+                    Fence::from(proposal)
+                } else {
+                    let fence = above(Fence::from(grants.highest_fence));
+                    let time_left = timeout.saturating_sub(elapsed());
+                    self.raise_fence(claim, fence, time_left).await?;
+                    fence
                 }
-                fence
             }
             VoteResult::Held(holder) => return Ok(Acquired::Busy(holder)),
             VoteResult::Split => return Err(split_vote()),
@@ -133,20 +134,6 @@ impl QuorumServers {
         };
         unfinished.is_granted = true;
         Ok(Acquired::granted(Fences::one(fence)))
-    }
-
-    /// Returns the claim's fencing token, and whether a majority of the servers already stores it.
-    /// If not, the caller must call `raise_fence`.
-    ///
-    /// A slow vote never uses `proposal`: the lock may have expired on some servers, and only
-    /// `raise_fence` detects that.
-    fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
-        self.observe_votes(grants);
-        if grants.is_counted && is_in_time {
-            (Fence::from(proposal), true)
-        } else {
-            (above(Fence::from(grants.highest_fence)), false)
-        }
     }
 
     /// Updates the estimates from which the next fencing token is proposed.
@@ -163,7 +150,7 @@ impl QuorumServers {
     /// Fails unless a majority stores it.
     async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
-        let request = QuorumRequest::raise_fence(claim, fence);
+        let request = raise_fence_script(claim, fence);
         let raised = self.members.iter().map(|member| member.raise_fence(&request, timeout));
         let mut replies: FuturesUnordered<_> = raised.collect();
         let (mut missing, mut failures) = (self.quorum(), Vec::new());

@@ -109,11 +109,9 @@ fn merged(
 #[cfg(feature = "cli-core")]
 impl AllNamespaces for RedlockBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
-        let members = self.0.members.iter();
-        let scans = members
-            .map(|member| member.scan_keys(namespaces::pattern(wanted)))
-            .collect();
-        namespaces::pages(new_names(merged(&self.0, scans)))
+        let pattern = || namespaces::pattern(wanted);
+        let scans = self.0.members.iter().map(|member| member.scan_keys(pattern()));
+        namespaces::pages(new_names(merged(&self.0, scans.collect())))
     }
 
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
@@ -129,12 +127,9 @@ impl QuorumServers {
     /// Returns a copy that uses another namespace and shares the connections to the servers.
     #[cfg(feature = "cli-core")]
     fn in_namespace(&self, namespace: &str) -> Self {
+        let members = self.members.iter().map(|member| member.in_namespace(namespace));
         Self {
-            members: self
-                .members
-                .iter()
-                .map(|member| member.in_namespace(namespace))
-                .collect(),
+            members: members.collect(),
             restart_guard: Arc::clone(&self.restart_guard),
             data_loss_epoch: Arc::clone(&self.data_loss_epoch),
             background: self.background.clone(),

@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
+use super::servers::QuorumServers;
 use crate::backend::BoxFuture;
 use crate::background::runtime::{BackgroundRuntime, boxed};
 
@@ -19,17 +20,20 @@ pub(super) struct FanOut<T: Send + 'static> {
 }
 
 impl<T: Send + 'static> FanOut<T> {
-    pub(super) fn new(
-        requests: impl Iterator<Item: Future<Output = T> + Send + 'static>,
+    /// Creates a request for each server. `request` gets the server's index.
+    pub(super) fn new<F>(
+        servers: &QuorumServers,
         background: &Arc<BackgroundRuntime>,
-        tasks: &TaskTracker,
-    ) -> Self {
+        request: impl Fn(usize) -> F,
+    ) -> Self
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
+        let request = |server| Box::pin(request(server)) as BoxFuture<'static, T>;
         Self {
-            in_flight: requests
-                .map(|request| Box::pin(request) as BoxFuture<'static, T>)
-                .collect(),
+            in_flight: (0..servers.members.len()).map(request).collect(),
             background: Arc::clone(background),
-            tasks: tasks.clone(),
+            tasks: servers.releases.tasks().clone(),
         }
     }
 
@@ -45,9 +49,8 @@ impl<T: Send + 'static> Drop for FanOut<T> {
             return;
         }
         let mut rest = std::mem::take(&mut self.in_flight);
-        let rest = self
-            .tasks
-            .track_future(async move { while rest.next().await.is_some() {} });
+        let finish = async move { while rest.next().await.is_some() {} };
+        let rest = self.tasks.track_future(finish);
         // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if that runtime
         // shuts down: dropped releases continue in the background, and the claim's release frees
         // any votes that were granted.

@@ -101,10 +101,8 @@ impl RedlockBackend {
                 "Redlock does not use replicas, because a majority of its servers confirms each lease; remove this option",
             ));
         }
-        let endpoints = urls
-            .iter()
-            .map(|url| endpoint(url, settings))
-            .collect::<Result<Vec<_>, _>>()?;
+        let endpoints = urls.iter().map(|url| endpoint(url, settings));
+        let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         if endpoints.len() < 2 {
             return Err(invalid(
                 "host",
@@ -114,13 +112,11 @@ impl RedlockBackend {
         let mut addresses: Vec<String> = endpoints.iter().map(Endpoint::address).collect();
         addresses.sort();
         if let Some(pair) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(invalid(
-                "host and port",
-                format!(
-                    "{} is listed twice, so it would count twice towards a majority; list each Redlock server once",
-                    pair[0]
-                ),
-            ));
+            let reason = format!(
+                "{} is listed twice, so it would count twice towards a majority; list each Redlock server once",
+                pair[0]
+            );
+            return Err(invalid("host and port", reason));
         }
         let data_loss_epoch = Arc::new(watch::Sender::new(0));
         let restart_guard = RestartGuard::new(endpoints, settings);
@@ -230,7 +226,10 @@ impl Backend for RedlockBackend {
             return AnyOf::each_lock(claim, |part| self.subscribe(SubscribeTo::Grant(part)));
         }
         let subscriptions = self.0.members.iter().map(|member| member.subscribe_release(to.name()));
-        Box::new(QuorumSubscription::new(subscriptions.collect(), self.0.quorum()))
+        Box::new(QuorumSubscription {
+            subscriptions: subscriptions.collect(),
+            quorum: self.0.quorum(),
+        })
     }
 }
 
@@ -238,6 +237,7 @@ impl Backend for RedlockBackend {
 /// verb for the message, such as "voted".
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
+    let reasons = reasons.join("; ");
     let kind = match failures.split_first() {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
@@ -252,10 +252,7 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     BackendError {
         kind,
         applied,
-        reason: format!(
-            "fewer than a majority of the Redlock servers {doing}: {}",
-            reasons.join("; ")
-        ),
+        reason: format!("fewer than a majority of the Redlock servers {doing}: {reasons}"),
         source: failures.into_iter().find_map(|failure| failure.source),
     }
 }

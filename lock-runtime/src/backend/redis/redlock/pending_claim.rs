@@ -4,9 +4,7 @@
 use crate::backend::redis::client::connection::Connection;
 use crate::mutex::Mutex;
 
-pub(super) struct PendingClaim {
-    votes: Mutex<Votes>,
-}
+pub(super) struct PendingClaim(Mutex<Votes>);
 
 struct Votes {
     /// The latest vote request to each server.
@@ -15,10 +13,9 @@ struct Votes {
     is_released: bool,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) enum VoteRequest {
     /// No request for this claim was ever sent to the server.
-    #[default]
     NotSent,
     /// The request awaits its reply on this connection. A release sent on the same connection
     /// arrives after the request.
@@ -30,19 +27,16 @@ pub(super) enum VoteRequest {
 
 impl PendingClaim {
     pub(super) fn new(servers: usize) -> Self {
-        let votes = Votes {
+        Self(Mutex::new(Votes {
             requests: vec![VoteRequest::NotSent; servers],
             is_released: false,
-        };
-        Self {
-            votes: Mutex::new(votes),
-        }
+        }))
     }
 
     /// Records that a request is about to be sent on this connection. Returns false if the claim
     /// was released, in which case the request must not be sent.
     pub(super) fn begin_vote(&self, server: usize, connection: &Connection) -> bool {
-        let mut votes = self.votes.lock();
+        let mut votes = self.0.lock();
         if !votes.is_released {
             votes.requests[server] = VoteRequest::InFlight(connection.clone());
         }
@@ -52,17 +46,17 @@ impl PendingClaim {
     /// Marks the claim as released, so that no more vote requests are sent to any server. Returns
     /// true if `server` was never sent one, and so has nothing to release.
     pub(super) fn release(&self, server: usize) -> bool {
-        let mut votes = self.votes.lock();
+        let mut votes = self.0.lock();
         votes.is_released = true;
         matches!(votes.requests[server], VoteRequest::NotSent)
     }
 
     pub(super) fn vote(&self, server: usize) -> VoteRequest {
-        self.votes.lock().requests[server].clone()
+        self.0.lock().requests[server].clone()
     }
 
     pub(super) fn set_vote(&self, server: usize, request: VoteRequest) {
         // Drop the old value outside the mutex, because dropping a connection wakes its task.
-        let _former = std::mem::replace(&mut self.votes.lock().requests[server], request);
+        let _former = std::mem::replace(&mut self.0.lock().requests[server], request);
     }
 }

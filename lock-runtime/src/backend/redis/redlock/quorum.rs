@@ -46,7 +46,7 @@ pub(super) struct VoteCount {
     busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
     /// The number of servers that refused the lock only because this manager's release of an
     /// earlier claim has not reached them yet.
-    released: usize,
+    pub(super) released: usize,
     pub(super) failures: Vec<BackendError>,
 }
 
@@ -83,12 +83,6 @@ impl VoteCount {
             Ok(Vote::Busy { remaining, holder }) => self.busy_votes.push((remaining, holder)),
             Err(failure) => self.failures.push(failure),
         }
-    }
-
-    /// Counts a server that refused the lock only because this manager's release has not reached it
-    /// yet.
-    pub(super) fn add_released(&mut self) {
-        self.released += 1;
     }
 
     fn grant(&mut self, known: u64, time: u64) {
@@ -135,23 +129,16 @@ impl VoteCount {
 
     /// Returns the rival claim with the most votes, and its vote count.
     fn rival_votes(&self) -> Option<(&[u8], usize)> {
-        if self.busy_votes.is_empty() {
-            return None;
-        }
-        let mut counts: HashMap<&[u8], usize> = HashMap::new();
-        for (_, holder) in &self.busy_votes {
-            *counts.entry(holder).or_default() += 1;
-        }
-        counts.into_iter().max_by_key(|&(holder, votes)| (votes, holder))
+        let holders = self.busy_votes.iter().map(|(_, holder)| holder.as_slice());
+        let votes = |holder| holders.clone().filter(|other| *other == holder).count();
+        let rivals = holders.clone().map(|holder| (holder, votes(holder)));
+        rivals.max_by_key(|&(holder, votes)| (votes, holder))
     }
 
     /// Returns the time until enough rival votes have expired for this claim to win a majority.
     fn time_until_majority_free(&self) -> Option<Duration> {
-        let mut remaining: Vec<Duration> = self
-            .busy_votes
-            .iter()
-            .map(|(remaining, _)| remaining.unwrap_or(Duration::MAX))
-            .collect();
+        let remaining = self.busy_votes.iter().map(|(remaining, _)| *remaining);
+        let mut remaining: Vec<_> = remaining.map(|time| time.unwrap_or(Duration::MAX)).collect();
         remaining.sort_unstable();
         let missing = self.quorum.saturating_sub(self.granted).max(1);
         let last = remaining.get(missing - 1).or(remaining.last()).copied();
@@ -160,6 +147,7 @@ impl VoteCount {
 }
 
 /// Counts the replies to the renewal of one lease.
+#[derive(Default)]
 pub(super) struct RenewalCount {
     servers: usize,
     quorum: usize,
@@ -175,10 +163,7 @@ impl RenewalCount {
         Self {
             servers,
             quorum,
-            extended: 0,
-            taken: 0,
-            missing_on: Vec::new(),
-            failures: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -207,6 +192,7 @@ impl RenewalCount {
 }
 
 /// Counts the servers' replies to the release of one claim.
+#[derive(Default)]
 pub(super) struct ReleaseCount {
     servers: usize,
     quorum: usize,
@@ -221,10 +207,7 @@ impl ReleaseCount {
         Self {
             servers,
             quorum,
-            done: 0,
-            missing: 0,
-            taken: 0,
-            failures: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -287,11 +270,7 @@ pub(super) fn held_by_majority(
 /// so far.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
-    let most = votes
-        .iter()
-        .map(|vote| same(&vote.lock.value))
-        .max()
-        .unwrap_or_default();
+    let most = votes.iter().map(|vote| same(&vote.lock.value)).max().unwrap_or(0);
     most >= quorum || most + missing < quorum
 }
 

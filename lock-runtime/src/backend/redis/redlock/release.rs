@@ -7,9 +7,8 @@ use super::fan_out::FanOut;
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::ReleaseCount;
-use super::server_requests::QuorumRequest;
+use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
-use crate::backend::redis::RedisBackend;
 use crate::backend::redis::release::Wake;
 use crate::backend::release_retries::{LateRequest, SendRelease};
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
@@ -54,10 +53,9 @@ impl QuorumServers {
         }
         let (background, tasks) = (self.background()?, self.releases.tasks());
         let pending_claim = self.claims.lock().remove(&claim.value.token);
-        let release = |(server, member): (usize, &RedisBackend)| {
+        Ok(FanOut::new(self, &background, |server| {
             let release = ServerRelease {
                 server,
-                member: member.clone(),
                 claim: claim.clone(),
                 ttl,
                 pending_claim: pending_claim.clone(),
@@ -72,19 +70,13 @@ impl QuorumServers {
                 releases.release(after, ttl, Arc::new(release).sender()).await
             };
             RunToEnd::new(&background, tasks, release)
-        };
-        Ok(FanOut::new(
-            self.members.iter().enumerate().map(release),
-            &background,
-            tasks,
-        ))
+        }))
     }
 }
 
 /// The release of one claim on one server.
 struct ServerRelease {
     server: usize,
-    member: RedisBackend,
     claim: Claim,
     ttl: Duration,
     /// The state of the claim's vote requests, or `None` if the claim was already released.
@@ -110,9 +102,10 @@ impl ServerRelease {
     }
 
     async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
-        let request = QuorumRequest::release(&self.claim, after, self.wake);
+        let member = &self.servers.members[self.server];
+        let request = release_vote_script(&self.claim, after, self.wake);
         if let AfterRelease::TakenFor(remaining) = after
-            && let Err(failure) = self.member.record_ttl(remaining, timeout).await
+            && let Err(failure) = member.record_ttl(remaining, timeout).await
         {
             // Only log the error: if the server is failing, the release below reports that.
             tracing::debug!(
@@ -121,13 +114,13 @@ impl ServerRelease {
             );
         }
         let Some(pending_claim) = &self.pending_claim else {
-            return self.member.release_vote(&request, timeout, None).await;
+            return member.release_vote(&request, timeout, None).await;
         };
         let behind = match pending_claim.vote(self.server) {
             VoteRequest::InFlight(connection) => Some(connection),
             _ => None,
         };
-        let released = self.member.release_vote(&request, timeout, behind).await;
+        let released = member.release_vote(&request, timeout, behind).await;
         match (pending_claim.vote(self.server), &released) {
             (VoteRequest::InFlight(_), Err(_)) => pending_claim.set_vote(self.server, VoteRequest::Lost),
             (VoteRequest::Lost, Ok(_)) => {

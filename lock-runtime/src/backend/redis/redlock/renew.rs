@@ -7,9 +7,8 @@ use super::acquire::request_vote;
 use super::fan_out::FanOut;
 use super::no_majority;
 use super::quorum::RenewalCount;
-use super::server_requests::QuorumRequest;
+use super::server_requests::vote_script;
 use super::servers::QuorumServers;
-use crate::backend::redis::RedisBackend;
 use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};
 
 impl QuorumServers {
@@ -22,15 +21,13 @@ impl QuorumServers {
     ) -> BackendResult<Vec<BackendResult<Renewed>>> {
         let owned: Arc<Vec<(Claim, Duration)>> =
             Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
-        let renewal_on = |(server, member): (usize, &RedisBackend)| {
-            let (member, owned) = (member.clone(), Arc::clone(&owned));
+        let mut renewals = FanOut::new(self, &self.background()?, |server| {
+            let (member, owned) = (self.members[server].clone(), Arc::clone(&owned));
             async move {
                 let claims: Vec<_> = owned.iter().map(|(claim, ttl)| (claim, *ttl)).collect();
                 (server, member.renew(&claims, timeout).await)
             }
-        };
-        let requests = self.members.iter().enumerate().map(renewal_on);
-        let mut renewals = FanOut::new(requests, &self.background()?, self.releases.tasks());
+        });
         let new = || RenewalCount::new(self.members.len(), self.quorum());
         let mut counts: Vec<RenewalCount> = claims.iter().map(|_| new()).collect();
         while counts.iter().any(|count| count.result().is_none())
@@ -56,7 +53,7 @@ impl QuorumServers {
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // The claim already has a fencing token, so propose 0. Servers grant the lock but ignore
         // that proposal.
-        let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
+        let request = Arc::new(vote_script(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {

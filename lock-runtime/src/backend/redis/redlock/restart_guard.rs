@@ -166,12 +166,9 @@ async fn read_memory(
 ) -> BackendResult<ServerMemory> {
     type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
     let (voter, longest, fence, (seconds, micros)): Replies = pipe()
-        .cmd("GET")
-        .arg(names.voter_run_id())
-        .cmd("GET")
-        .arg(names.longest_ttl())
-        .cmd("GET")
-        .arg(names.fence_counter())
+        .get(names.voter_run_id())
+        .get(names.longest_ttl())
+        .get(names.fence_counter())
         .cmd("TIME")
         .query_async(connection)
         .await
@@ -240,18 +237,16 @@ impl GuardedServer {
                 "{address} started {:?} ago and may have lost locks; it grants no locks for another {remaining:?}, so that any lost locks expire first; the wait ends early if enough other servers confirm that there were no locks",
                 server.up
             );
-            self.guard
-                .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
+            let next_check = remaining.min(RETRY_DELAY);
+            self.guard.suspend(self.index, next_check, reason.clone());
             return Err(BackendError::transient(reason));
         }
         // Restore the fencing token counter first, because storing the run id lets the server vote.
         // The server with the highest counter may not have replied, so allow for tokens up to
         // `FENCE_LEAD` ahead of the clock.
         let fences = others.iter().filter_map(|memory| memory.fence);
-        let fence = fences
-            .max()
-            .unwrap_or_default()
-            .max(own.time.saturating_add(FENCE_LEAD));
+        let highest = fences.max().unwrap_or_default();
+        let fence = highest.max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
         // Store the longest ttl before the run id. Once the run id is stored, other managers assume

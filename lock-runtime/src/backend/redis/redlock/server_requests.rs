@@ -55,42 +55,25 @@ fn parse_vote(reply: &Value) -> BackendResult<Vote> {
     }
 }
 
-fn parse_raised(reply: &Value) -> BackendResult<bool> {
-    match reply {
-        Value::Int(-1) => Ok(false),
-        Value::Int(0..) => Ok(true),
-        _ => Err(unexpected(reply)),
-    }
+/// Builds a vote request. `proposal` is the fencing token that the claim proposes.
+pub(super) fn vote_script(claim: &Claim, ttl: Duration, proposal: u64) -> ScriptCall {
+    let names = KeyNames::new(claim.key().namespace());
+    let keys = (claim.name(), names.fence_counter(), names.longest_ttl());
+    let options = (claim.value.text(), millis(ttl), proposal);
+    ACQUIRE_VOTE.keys(3).arg(keys).arg(options)
 }
 
-/// A request that is created once and sent to all servers.
-pub(super) struct QuorumRequest(ScriptCall);
+/// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on that
+/// server.
+pub(super) fn raise_fence_script(claim: &Claim, fence: Fence) -> ScriptCall {
+    let counter = KeyNames::new(claim.key().namespace()).fence_counter();
+    let options = (fence.get(), claim.value.text());
+    RAISE_FENCE.keys(2).arg((counter, claim.name())).arg(options)
+}
 
-impl QuorumRequest {
-    /// Builds a vote request. `proposal` is the fencing token that the claim proposes.
-    pub(super) fn vote(claim: &Claim, ttl: Duration, proposal: u64) -> Self {
-        let names = KeyNames::new(claim.key().namespace());
-        let keys = (claim.name(), names.fence_counter(), names.longest_ttl());
-        Self(
-            ACQUIRE_VOTE
-                .keys(3)
-                .arg(keys)
-                .arg((claim.value.text(), millis(ttl), proposal)),
-        )
-    }
-
-    /// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on
-    /// that server.
-    pub(super) fn raise_fence(claim: &Claim, fence: Fence) -> Self {
-        let counter = KeyNames::new(claim.key().namespace()).fence_counter();
-        let options = (fence.get(), claim.value.text());
-        Self(RAISE_FENCE.keys(2).arg((counter, claim.name())).arg(options))
-    }
-
-    pub(super) fn release(claim: &Claim, leave: AfterRelease, wake: Wake) -> Self {
-        let (names, value) = (KeyNames::new(claim.key().namespace()), claim.value.text());
-        Self(release_script(names, claim.name(), value.as_bytes(), leave, wake))
-    }
+pub(super) fn release_vote_script(claim: &Claim, leave: AfterRelease, wake: Wake) -> ScriptCall {
+    let (names, value) = (KeyNames::new(claim.key().namespace()), claim.value.text());
+    release_script(names, claim.name(), value.as_bytes(), leave, wake)
 }
 
 impl RedisBackend {
@@ -98,11 +81,11 @@ impl RedisBackend {
     /// each send; if it returns false, nothing is sent and the call fails.
     pub(super) async fn vote(
         &self,
-        request: &QuorumRequest,
+        call: &ScriptCall,
         timeout: Duration,
         may_send: impl Fn(&Connection) -> bool + Send,
     ) -> BackendResult<Vote> {
-        let (QuorumRequest(call), deadline) = (request, self.deadline(timeout)?);
+        let deadline = self.deadline(timeout)?;
         let connection = self.0.topology.connection("", &deadline).await?;
         let released = || {
             BackendError::transient(
@@ -122,11 +105,15 @@ impl RedisBackend {
         parse_vote(&reply?)
     }
 
-    /// Raises the server's fencing token counter to the token in `request`, so that later holders
+    /// Raises the server's fencing token counter to the token in `call`, so that later holders
     /// get larger tokens. Returns false if the claim does not hold the lock on this server.
-    pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> BackendResult<bool> {
+    pub(super) async fn raise_fence(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<bool> {
         let deadline = self.deadline(timeout)?;
-        parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
+        match self.0.topology.run("", call, None, &deadline).await? {
+            Value::Int(-1) => Ok(false),
+            Value::Int(0..) => Ok(true),
+            reply => Err(unexpected(&reply)),
+        }
     }
 
     /// Stores `ttl` as the longest ttl in use, unless this server already has a longer one. After a
@@ -145,14 +132,13 @@ impl RedisBackend {
         for name in names {
             command.arg(self.names().free_channel(name));
         }
-        let reply = match self.run_beside_lock("", &command, timeout).await {
-            Ok(reply) => reply,
+        match self.run_beside_lock("", &command, timeout).await {
+            Ok(reply) => reply::subscriber_counts(reply),
             Err(failure) => {
                 tracing::debug!(reason = failure.reason, "could not count the waiters of a lock");
-                return Vec::new();
+                Vec::new()
             }
-        };
-        reply::subscriber_counts(reply)
+        }
     }
 
     /// Releases the lock on this server. `behind` is the connection on which the claim's vote
@@ -160,7 +146,7 @@ impl RedisBackend {
     /// overtake the vote request.
     pub(super) async fn release_vote(
         &self,
-        request: &QuorumRequest,
+        call: &ScriptCall,
         timeout: Duration,
         behind: Option<Connection>,
     ) -> BackendResult<Released> {
@@ -169,6 +155,6 @@ impl RedisBackend {
             Some(connection) => connection,
             None => self.0.topology.connection("", &deadline).await?,
         };
-        reply::released(&connection.run_script(&request.0, &deadline).await?)
+        reply::released(&connection.run_script(call, &deadline).await?)
     }
 }

@@ -8,9 +8,7 @@ use uuid::Uuid;
 
 use super::fence_proposer::FenceProposals;
 use super::pending_claim::PendingClaim;
-use super::quorum::VoteCount;
 use super::restart_guard::RestartGuard;
-use super::server_requests::Vote;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendResult, Claim, runtime_ended};
@@ -44,15 +42,5 @@ impl QuorumServers {
     pub(super) fn add_claim(&self, claim: &Claim) -> Arc<PendingClaim> {
         let new = || Arc::new(PendingClaim::new(self.members.len()));
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
-    }
-
-    /// Adds a vote to the count. A server may report a holder that this manager has already
-    /// released, because the release is still on its way. That `Busy` vote is not counted as a
-    /// conflict.
-    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
-        match &vote {
-            Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),
-            Ok(_) | Err(_) => count.add(vote),
-        }
     }
 }

@@ -14,14 +14,8 @@ use crate::backend::{BoxFuture, Notification, Subscription};
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 pub(super) struct QuorumSubscription {
-    subscriptions: Vec<ChannelSubscription>,
-    quorum: usize,
-}
-
-impl QuorumSubscription {
-    pub(super) fn new(subscriptions: Vec<ChannelSubscription>, quorum: usize) -> Self {
-        Self { subscriptions, quorum }
-    }
+    pub(super) subscriptions: Vec<ChannelSubscription>,
+    pub(super) quorum: usize,
 }
 
 impl Subscription for QuorumSubscription {
