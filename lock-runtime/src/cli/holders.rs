@@ -1,10 +1,11 @@
 //! The `list` and `forget` commands.
 
+use std::io;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::output::{Output, age, duration, printable, timestamp};
+use super::output::{Table, age, duration, print_line, printable, report, timestamp};
 use super::status::{Status, is_standby};
 use super::target::Target;
 use super::{CliError, Outcome};
@@ -14,7 +15,7 @@ use crate::key::{Key, RESERVED_PREFIX};
 /// Locks are sorted and printed in batches of this size, so that output starts before all of them
 /// are read.
 const LOCKS_PER_PART: usize = 1_000;
-const TITLES: [&str; 7] = [
+pub(super) const TITLES: [&str; 7] = [
     "NAMESPACE",
     "KEY",
     "HELD FOR",
@@ -97,7 +98,7 @@ impl Held {
         })
     }
 
-    fn row(&self) -> [String; 7] {
+    pub(super) fn row(&self) -> [String; 7] {
         let holder = &self.holder;
         let status = match Status::of(holder) {
             Status::Held => "",
@@ -159,31 +160,29 @@ pub(super) fn sort(held: &mut [Held]) {
     });
 }
 
-pub(super) fn print(held: &[Held], output: &mut Output) -> Result<(), CliError> {
-    if output.json {
-        for held in held {
-            output.object(&held.json())?;
-        }
+fn print_sorted(held: &mut [Held], table: &mut Table<7>, as_json: bool) -> io::Result<()> {
+    sort(held);
+    if as_json {
+        held.iter().try_for_each(|held| print_line(held.json()))
     } else {
-        output.rows(TITLES, &held.iter().map(Held::row).collect::<Vec<_>>())?;
+        table.print(held.iter().map(Held::row))
     }
-    Ok(())
 }
 
 pub(super) async fn list(
     target: &Target,
     prefix: &str,
     older_than: Option<Duration>,
-    output: &mut Output,
+    as_json: bool,
 ) -> Result<Outcome, CliError> {
+    let mut table = Table::new(TITLES);
     let (mut part, mut is_empty) = (Vec::new(), true);
     let listed = target.visit_held(prefix, |held| {
         if older_than.is_none_or(|limit| held.duration() > Some(limit)) {
             part.push(held);
         }
         if part.len() == LOCKS_PER_PART {
-            sort(&mut part);
-            print(&part, output)?;
+            print_sorted(&mut part, &mut table, as_json)?;
             part.clear();
             is_empty = false;
         }
@@ -191,21 +190,20 @@ pub(super) async fn list(
     });
     let listed = listed.await;
     if !part.is_empty() {
-        sort(&mut part);
-        print(&part, output)?;
-    } else if is_empty && listed.is_ok() && !output.json {
+        print_sorted(&mut part, &mut table, as_json)?;
+    } else if is_empty && listed.is_ok() && !as_json {
         eprintln!("no matching lock is held {target}");
     }
     listed.map(|()| Outcome::Done)
 }
 
-pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn forget(target: &Target, key: &str, as_json: bool) -> Result<Outcome, CliError> {
     let mut outcome = Outcome::Nothing;
     for namespace in target.namespaces().await? {
         if target.in_namespace(&namespace)?.forget(key).await? {
             outcome = Outcome::Done;
             let line = format!("the cached result of {key:?} was deleted; the next call runs the body again");
-            output.report(&json!({"namespace": namespace, "key": key}), &line)?;
+            report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
     if outcome == Outcome::Nothing {

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use self::output::Output;
 use self::target::TargetArgs;
 use crate::backend::postgres::schema::SCHEMA;
 use crate::error::LockError;
@@ -150,20 +149,6 @@ enum CliError {
     Io(#[from] io::Error),
 }
 
-impl CliError {
-    /// Returns true if the error is caused by invalid arguments.
-    fn is_usage(&self) -> bool {
-        match self {
-            Self::Usage(_) => true,
-            Self::Lock(error) => matches!(
-                error,
-                LockError::InvalidUrl { .. } | LockError::InvalidKey { .. } | LockError::InvalidOption { .. }
-            ),
-            Self::Io(_) => false,
-        }
-    }
-}
-
 /// Runs the CLI. The first argument is the executable's name.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
@@ -181,28 +166,32 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 async fn run(args: Args) -> Result<Outcome, CliError> {
     let target = args.target.connect();
-    let mut output = Output::new(args.json);
     match args.command {
-        Command::List { prefix, older_than } => holders::list(&target.await?, &prefix, older_than, &mut output).await,
-        Command::Show { key, value } => show::run(&target.await?, &key, value, &mut output).await,
-        Command::Watch { prefix } => watch::run(&target.await?, &prefix, &mut output).await,
-        Command::Release { key, yes } => release::run(&target.await?, &key, yes, &mut output).await,
-        Command::Forget { key } => holders::forget(&target.await?, &key, &mut output).await,
-        Command::Queue { change: None } => queue::show(&target.await?, &mut output).await,
-        Command::Queue { change: Some(change) } => queue::change(&target.await?, change, &mut output).await,
+        Command::List { prefix, older_than } => holders::list(&target.await?, &prefix, older_than, args.json).await,
+        Command::Show { key, value } => show::run(&target.await?, &key, value, args.json).await,
+        Command::Watch { prefix } => watch::run(&target.await?, &prefix, args.json).await,
+        Command::Release { key, yes } => release::run(&target.await?, &key, yes, args.json).await,
+        Command::Forget { key } => holders::forget(&target.await?, &key, args.json).await,
+        Command::Queue { change: None } => queue::show(&target.await?, args.json).await,
+        Command::Queue { change: Some(change) } => queue::change(&target.await?, change, args.json).await,
         Command::Schema => {
             io::stdout().write_all(SCHEMA.as_bytes())?;
             Ok(Outcome::Done)
         }
-        Command::Serve { port, allow_changes } => serve::run(target.await?, port, allow_changes, &mut output).await,
+        Command::Serve { port, allow_changes } => serve::run(target.await?, port, allow_changes).await,
     }
 }
 
 fn failed(error: &CliError) -> ExitCode {
-    match error {
+    let code = match error {
         // The reader closed the pipe early, as `head` does.
         CliError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => return ExitCode::SUCCESS,
-        CliError::Usage(_) | CliError::Lock(_) | CliError::Io(_) => eprintln!("distributed-lock: {error}"),
-    }
-    ExitCode::from(if error.is_usage() { 2 } else { 3 })
+        CliError::Usage(_)
+        | CliError::Lock(
+            LockError::InvalidUrl { .. } | LockError::InvalidKey { .. } | LockError::InvalidOption { .. },
+        ) => 2,
+        CliError::Lock(_) | CliError::Io(_) => 3,
+    };
+    eprintln!("distributed-lock: {error}");
+    ExitCode::from(code)
 }

@@ -1,93 +1,70 @@
 //! The CLI's output: human-readable tables, or JSON for scripts.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
-pub(super) struct Output {
-    pub(super) json: bool,
-    /// The column widths of the current table, kept between its batches of rows.
-    widths: Vec<usize>,
+pub(super) fn print_line(line: impl Display) -> io::Result<()> {
+    writeln!(io::stdout(), "{line}")
 }
 
-impl Output {
-    pub(super) fn new(json: bool) -> Self {
+/// Prints `object` for scripts, or `line` for people.
+pub(super) fn report(as_json: bool, object: &Value, line: &str) -> io::Result<()> {
+    if as_json { print_line(object) } else { print_line(line) }
+}
+
+/// A table that is printed in batches of rows. Its columns never become narrower.
+pub(super) struct Table<const N: usize> {
+    /// `None` once the titles are printed.
+    titles: Option<[String; N]>,
+    widths: [usize; N],
+}
+
+impl<const N: usize> Table<N> {
+    pub(super) fn new(titles: [&str; N]) -> Self {
         Self {
-            json,
-            widths: Vec::new(),
+            titles: Some(titles.map(str::to_owned)),
+            widths: [0; N],
         }
     }
 
-    pub(super) fn line(&self, line: &str) -> io::Result<()> {
-        writeln!(io::stdout(), "{line}")
-    }
-
-    pub(super) fn object(&self, object: &Value) -> io::Result<()> {
-        self.line(&object.to_string())
-    }
-
-    /// Prints `object` for scripts, or `line` for people.
-    pub(super) fn report(&self, object: &Value, line: &str) -> io::Result<()> {
-        if self.json {
-            self.object(object)
-        } else {
-            self.line(line)
-        }
-    }
-
-    /// Appends rows to the current table. Prints `titles` first if the table is new.
-    pub(super) fn rows<const N: usize>(&mut self, titles: [&str; N], rows: &[[String; N]]) -> io::Result<()> {
-        let mut text = String::new();
-        if self.widths.is_empty() {
-            self.widths = titles.iter().map(|title| title.len()).collect();
-            self.widen(rows);
-            push_row(&mut text, &titles, &self.widths);
-        }
-        self.widen(rows);
-        for row in rows {
-            push_row(&mut text, row, &self.widths);
-        }
-        io::stdout().write_all(text.as_bytes())
-    }
-
-    fn widen<const N: usize>(&mut self, rows: &[[String; N]]) {
-        for row in rows {
+    pub(super) fn print(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> io::Result<()> {
+        let rows: Vec<_> = self.titles.take().into_iter().chain(rows).collect();
+        for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = (*width).max(cell.chars().count());
             }
         }
-    }
-
-    pub(super) fn end_table(&mut self) {
-        self.widths.clear();
-    }
-
-    /// Returns the height of the terminal, or `None` if stdout is not a terminal.
-    pub(super) fn terminal_lines(&self) -> Option<usize> {
-        let stdout = io::stdout();
-        if !stdout.is_terminal() {
-            return None;
+        let mut text = String::new();
+        for row in &rows {
+            for (index, (cell, width)) in row.iter().zip(self.widths).enumerate() {
+                text.push_str(cell);
+                if index + 1 < N {
+                    text.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 2));
+                }
+            }
+            text.push('\n');
         }
-        /// The traditional height, for terminals that do not report their size.
-        const USUAL: usize = 24;
-        #[cfg(unix)]
-        let lines = rustix::termios::tcgetwinsize(&stdout).map_or(USUAL, |size| usize::from(size.ws_row));
-        #[cfg(not(unix))]
-        let lines = USUAL;
-        Some(if lines == 0 { USUAL } else { lines })
+        io::stdout().write_all(text.as_bytes())
     }
 }
 
-fn push_row(text: &mut String, cells: &[impl AsRef<str>], widths: &[usize]) {
-    for (index, (cell, width)) in cells.iter().zip(widths).enumerate() {
-        let cell = cell.as_ref();
-        text.push_str(cell);
-        if index + 1 < cells.len() {
-            text.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 2));
-        }
+/// Returns the height of the terminal, or `None` if stdout is not a terminal.
+pub(super) fn terminal_lines() -> Option<usize> {
+    /// The traditional height, for terminals that do not report their size.
+    const USUAL: usize = 24;
+    if !io::stdout().is_terminal() {
+        return None;
     }
-    text.push('\n');
+    #[cfg(unix)]
+    if let Ok(size) = rustix::termios::tcgetwinsize(io::stdout())
+        && size.ws_row > 0
+    {
+        return Some(size.ws_row.into());
+    }
+    Some(USUAL)
 }
 
 /// Escapes control characters, so that text read from the server cannot manipulate the operator's

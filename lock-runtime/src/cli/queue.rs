@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use super::output::{Output, age, duration, printable, timestamp};
+use super::output::{Table, age, duration, print_line, printable, report, timestamp};
 use super::target::Target;
 use super::{CliError, Outcome, QueueChange, confirm};
 use crate::backend::job_store::{Cancellation, DeadJobAction, JobCounts, JobState, QueueCounts};
@@ -17,10 +18,20 @@ const DEAD_LETTERS: u32 = 100;
 /// The maximum number of unfinished jobs listed per namespace and state. With one limit for all
 /// states, many due jobs could hide the delayed job that is blocking them.
 const JOBS_PER_STATE: u32 = 100;
+const COUNT_TITLES: [&str; 7] = [
+    "NAMESPACE",
+    "DUE",
+    "OLDEST DUE FOR",
+    "DELAYED",
+    "RUNNING",
+    "UNSUPPORTED",
+    "DEAD",
+];
 
-pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn show(target: &Target, as_json: bool) -> Result<Outcome, CliError> {
     let (mut dead, mut dead_count, mut has_calls) = (Vec::new(), 0, false);
     let (mut unfinished, mut unfinished_count) = (Vec::new(), 0);
+    let mut table = Table::new(COUNT_TITLES);
     for name in target.namespaces().await? {
         let queue = target.in_namespace(&name)?.queue();
         let counts = queue.counts().await?;
@@ -28,21 +39,10 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
             continue;
         }
         has_calls = true;
-        if output.json {
-            output.object(&counts_json(&name, &counts))?;
+        if as_json {
+            print_line(counts_json(&name, &counts))?;
         } else {
-            output.rows(
-                [
-                    "NAMESPACE",
-                    "DUE",
-                    "OLDEST DUE FOR",
-                    "DELAYED",
-                    "RUNNING",
-                    "UNSUPPORTED",
-                    "DEAD",
-                ],
-                &[counts_row(&name, &counts)],
-            )?;
+            table.print([counts_row(&name, &counts)])?;
         }
         for (state, count) in [
             (JobState::Running, counts.running),
@@ -63,67 +63,55 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
     unfinished.sort_by_key(|(_, job)| (job.stored_at(), job.ticket().to_string()));
     unfinished.dedup_by_key(|(_, job)| job.ticket());
     dead.sort_by_key(|(_, call)| Reverse(call.died_at()));
-    if output.json {
+    if as_json {
         for (namespace, job) in &unfinished {
-            output.object(&job_json(namespace, job))?;
+            print_line(job_json(namespace, job))?;
         }
         for (namespace, call) in &dead {
-            output.object(&dead_letter_json(namespace, call))?;
+            print_line(dead_letter_json(namespace, call))?;
         }
     } else if has_calls {
         let title = "Unfinished jobs, the oldest first";
-        print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count, output)?;
-        print_dead_letters(dead.iter().map(|(_, call)| call), dead_count, output)?;
+        print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count)?;
+        print_dead_letters(dead.iter().map(|(_, call)| call), dead_count)?;
     } else {
         eprintln!("there are no jobs {target}");
     }
     Ok(Outcome::Done)
 }
 
-/// Prints a table of unfinished jobs, if there are any. `count` is the total number, which may be
-/// larger than the number of `jobs`.
-pub(super) fn print_jobs<'a>(
-    title: &str,
-    jobs: impl Iterator<Item = &'a Job>,
-    count: u64,
-    output: &mut Output,
-) -> Result<(), CliError> {
-    let rows: Vec<_> = jobs.map(job_row).collect();
-    if rows.is_empty() {
-        return Ok(());
-    }
-    output.end_table();
-    output.line(&format!("\n{title}:"))?;
+pub(super) fn print_jobs<'a>(heading: &str, jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
     let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
-    output.rows(titles, &rows)?;
-    print_omitted(rows.len(), count, output)
+    print_section(heading, titles, jobs.map(job_row).collect(), count)
 }
 
-/// Prints a table of dead letters, if there are any. `count` is the total number, which may be
-/// larger than the number of `calls`.
-pub(super) fn print_dead_letters<'a>(
-    calls: impl Iterator<Item = &'a Job>,
+pub(super) fn print_dead_letters<'a>(calls: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
+    let titles = ["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"];
+    let rows = calls.map(dead_letter_row).collect();
+    print_section("Dead letters, the latest first", titles, rows, count)
+}
+
+/// Prints a table under a heading, if it has rows. `count` is the total number, which may be larger
+/// than the number of `rows`.
+fn print_section<const N: usize>(
+    heading: &str,
+    titles: [&str; N],
+    rows: Vec<[String; N]>,
     count: u64,
-    output: &mut Output,
-) -> Result<(), CliError> {
-    let rows: Vec<_> = calls.map(dead_letter_row).collect();
+) -> io::Result<()> {
     if rows.is_empty() {
         return Ok(());
     }
-    output.end_table();
-    output.line("\nDead letters, the latest first:")?;
-    output.rows(["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"], &rows)?;
-    print_omitted(rows.len(), count, output)
-}
-
-fn print_omitted(listed: usize, count: u64, output: &Output) -> Result<(), CliError> {
-    match count.saturating_sub(listed as u64) {
-        0 => Ok(()),
-        more => Ok(output.line(&format!("and {more} more"))?),
+    let omitted = count.saturating_sub(rows.len() as u64);
+    print_line(format!("\n{heading}:"))?;
+    Table::new(titles).print(rows)?;
+    if omitted > 0 {
+        print_line(format!("and {omitted} more"))?;
     }
+    Ok(())
 }
 
-pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn change(target: &Target, change: QueueChange, as_json: bool) -> Result<Outcome, CliError> {
     let mut count = 0;
     let done = match change {
         QueueChange::Retry { .. } => "retried",
@@ -140,10 +128,10 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
     for name in namespaces {
         let queue = target.in_namespace(&name)?.queue();
         let changed = match &change {
-            QueueChange::Retry {
-                ticket: Some(ticket), ..
-            } => u64::from(queue.retry(*ticket).await?),
-            QueueChange::Retry { ticket: None, .. } => queue.retry_all().await?,
+            QueueChange::Retry { ticket, .. } => match ticket {
+                Some(ticket) => u64::from(queue.retry(*ticket).await?),
+                None => queue.retry_all().await?,
+            },
             // Check that the job exists first: `cancel` also reports success for a job that was
             // cancelled a few minutes ago.
             QueueChange::Cancel { ticket } if queue.get(*ticket).await?.is_none() => 0,
@@ -165,7 +153,7 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
         }
         count += changed;
     }
-    output.report(&json!({ "calls": count }), &format!("{count} {done}"))?;
+    report(as_json, &json!({ "calls": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Outcome::Nothing } else { Outcome::Done })
 }
 
@@ -190,10 +178,8 @@ async fn confirm_purge(
     let which = if older_than.is_zero() {
         "all of them".to_owned()
     } else {
-        format!(
-            "those that died more than {} ago",
-            humantime::format_duration(older_than)
-        )
+        let limit = humantime::format_duration(older_than);
+        format!("those that died more than {limit} ago")
     };
     let question = format!(
         "Dead letters on {}: {}. A deleted one cannot be retried. Delete {which}?",
@@ -204,13 +190,7 @@ async fn confirm_purge(
 }
 
 pub(super) fn is_empty(counts: &QueueCounts) -> bool {
-    [
-        counts.due,
-        counts.delayed,
-        counts.running,
-        counts.unsupported,
-        counts.dead,
-    ] == [0; 5]
+    counts.due == 0 && counts.delayed == 0 && counts.running == 0 && counts.unsupported == 0 && counts.dead == 0
 }
 
 pub(super) fn counts_json(namespace: &str, counts: &QueueCounts) -> Value {

@@ -1,11 +1,11 @@
 //! The `release` command: force-releases a lock.
 
 use super::holders::{Held, explain_tie, owner_and_others, say_free};
-use super::output::{Output, duration};
+use super::output::{duration, report};
 use super::target::Target;
 use super::{CliError, Outcome, confirm};
 
-pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) -> Result<Outcome, CliError> {
     let held = match &target.find(key).await?[..] {
         [] => {
             say_free(target, key);
@@ -20,13 +20,13 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
             )));
         }
     };
-    if yes && held.holder.key().as_str() != key {
+    let own_key = held.holder.key().as_str();
+    if yes && own_key != key {
         // The match depends on a guess: that `shop:1` means the key `1` in the namespace `shop:`.
         // With `--yes`, no prompt lets the operator check that guess.
         return Err(CliError::Usage(format!(
-            "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {:?}`",
-            held.namespace,
-            held.holder.key().as_str()
+            "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {own_key:?}`",
+            held.namespace
         )));
     }
     if !yes && !is_wanted(&held)? {
@@ -37,7 +37,7 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
     // Release only the holder that was shown: the lock may have changed hands during the prompt.
     let only = Some(held.holder.token().to_owned());
     if !locks.force_release_from(key.clone(), only).await? {
-        eprintln!("the holder has already released {:?}; nothing was done", key.as_str());
+        eprintln!("the holder has already released {own_key:?}; nothing was done");
         return Ok(Outcome::Nothing);
     }
     // A tied transaction may still hold the lock. `inspect` reports ties only for ended leases, so
@@ -46,19 +46,15 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         && let Some(tie) = holder.open_tie()
     {
         let line = format!(
-            "{:?} is still held: its lease has ended, but {}",
-            key.as_str(),
+            "{own_key:?} is still held: its lease has ended, but {}",
             explain_tie(tie)
         );
-        output.report(&Held::new(&held.namespace, holder).json(), &line)?;
+        report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
         return Ok(Outcome::Nothing);
     }
     let owner = owner_and_others(&held.holder);
-    let line = format!(
-        "{:?} is released; {owner} may keep writing until its next renewal detects the loss",
-        key.as_str()
-    );
-    output.report(&held.json(), &line)?;
+    let line = format!("{own_key:?} is released; {owner} may keep writing until its next renewal detects the loss");
+    report(as_json, &held.json(), &line)?;
     Ok(Outcome::Done)
 }
 
@@ -69,11 +65,9 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
         eprintln!("{}", explain_tie(tie));
     }
     let owner = owner_and_others(holder);
-    let since = held
-        .duration()
-        .map_or_else(String::new, |held| format!(" for {}", duration(held)));
-    Ok(confirm::ask(&format!(
-        "{owner} holds {:?}{since}, and may be writing now. Force-release the lock?",
-        holder.key().as_str()
-    ))?)
+    let key = holder.key().as_str();
+    let since = held.duration().map(|time| format!(" for {}", duration(time)));
+    let since = since.unwrap_or_default();
+    let question = format!("{owner} holds {key:?}{since}, and may be writing now. Force-release the lock?");
+    Ok(confirm::ask(&question)?)
 }

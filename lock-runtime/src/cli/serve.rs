@@ -29,7 +29,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use super::holders::Held;
-use super::output::Output;
+use super::output::print_line;
 use super::queue::{counts_json, dead_letter_json, is_empty};
 use super::target::Target;
 use super::watch::oldest;
@@ -66,26 +66,21 @@ struct Site {
 
 #[derive(Clone)]
 struct PageState {
-    shown: Result<Value, String>,
+    shown: Result<Value, Refusal>,
     read_at: Instant,
     fresh_until: Instant,
 }
 
 type Refusal = (StatusCode, String);
 
-pub(super) async fn run(
-    target: Target,
-    port: u16,
-    allow_changes: bool,
-    output: &mut Output,
-) -> Result<Outcome, CliError> {
+pub(super) async fn run(target: Target, port: u16, allow_changes: bool) -> Result<Outcome, CliError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
         CliError::Usage(format!(
             "the port {port} cannot be used ({error}); choose another port, or pass `--port 0`"
         ))
     })?;
-    output.line(&format!("http://{}", listener.local_addr()?))?;
+    print_line(format!("http://{}", listener.local_addr()?))?;
     let site = Arc::new(Site {
         target,
         allow_changes,
@@ -130,27 +125,17 @@ async fn protect(request: Request, next: Next) -> Response {
     response
 }
 
-async fn state(State(site): State<Arc<Site>>) -> Response {
+async fn state(State(site): State<Arc<Site>>) -> Result<Json<Value>, Refusal> {
     // Spawn the refresh, so that it completes even if the browser cancels the request.
     let refreshed = tokio::spawn(Arc::clone(&site).refresh());
     let _late = timeout(STATE_TIMEOUT, refreshed).await;
-    let state = site.state.borrow().clone();
-    match state {
-        None => (
-            StatusCode::GATEWAY_TIMEOUT,
-            "the list of locks is still loading; retry shortly\n",
-        )
-            .into_response(),
-        Some(PageState { shown: Err(error), .. }) => (StatusCode::BAD_GATEWAY, error).into_response(),
-        Some(PageState {
-            shown: Ok(mut shown),
-            read_at,
-            ..
-        }) => {
-            shown["age_seconds"] = read_at.elapsed().as_secs().into();
-            Json(shown).into_response()
-        }
-    }
+    let Some(state) = site.state.borrow().clone() else {
+        let loading = "the list of locks is still loading; retry shortly\n";
+        return Err((StatusCode::GATEWAY_TIMEOUT, loading.to_owned()));
+    };
+    let mut shown = state.shown?;
+    shown["age_seconds"] = state.read_at.elapsed().as_secs().into();
+    Ok(Json(shown))
 }
 
 impl Site {
@@ -161,7 +146,7 @@ impl Site {
         if fresh_until.is_some_and(|until| began < until) {
             return;
         }
-        let shown = self.read().await.map_err(|error| format!("{error}\n"));
+        let shown = self.read().await.map_err(failed);
         let read_at = Instant::now();
         let pause = match &shown {
             // A user made a change during the read, so the data may be stale. Do not cache it.
@@ -252,10 +237,8 @@ async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Res
 async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
     let queue = site.change(shown["namespace"].as_str().unwrap_or_default())?.queue();
     let Ok(ticket) = shown["ticket"].as_str().unwrap_or_default().parse::<Ticket>() else {
-        return Err((
-            StatusCode::BAD_REQUEST,
-            "the field `ticket` is not a valid job ticket\n".to_owned(),
-        ));
+        let invalid = "the field `ticket` is not a valid job ticket\n";
+        return Err((StatusCode::BAD_REQUEST, invalid.to_owned()));
     };
     let retried = queue.retry(ticket).await.map_err(failed)?;
     if retried {

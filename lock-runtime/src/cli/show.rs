@@ -1,11 +1,12 @@
 //! The `show` command: everything that the server knows about one key.
 
+use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::holders::{Held, explain_tie, print, say_free};
-use super::output::{Output, age, date, duration, printable, timestamp};
+use super::holders::{Held, TITLES, explain_tie, say_free};
+use super::output::{Table, age, date, duration, print_line, printable, timestamp};
 use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
 use super::status::{Status, is_standby};
 use super::target::{Candidate, Target};
@@ -71,12 +72,7 @@ impl DeadLetters {
 /// The parts of a report that could not be read, and their errors.
 type Failures = Vec<(&'static str, LockError)>;
 
-pub(super) async fn run(
-    target: &Target,
-    key: &str,
-    with_value: bool,
-    output: &mut Output,
-) -> Result<Outcome, CliError> {
+pub(super) async fn run(target: &Target, key: &str, with_value: bool, as_json: bool) -> Result<Outcome, CliError> {
     let (mut is_found, mut failures) = (false, Failures::new());
     for candidate in target.candidates(key).await? {
         let (report, failed) = Report::read(target, candidate).await;
@@ -92,13 +88,13 @@ pub(super) async fn run(
         if report.is_empty() {
             continue;
         }
-        if output.json {
-            output.line(&report.json(with_value))?;
+        if as_json {
+            print_line(report.json(with_value))?;
         } else {
             if is_found {
-                output.line("")?;
+                print_line("")?;
             }
-            report.print(with_value, output)?;
+            report.print(with_value)?;
         }
         is_found = true;
     }
@@ -182,56 +178,51 @@ impl Report {
         with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
     }
 
-    fn print(&self, with_value: bool, output: &mut Output) -> Result<(), CliError> {
-        let Candidate { namespace, key, .. } = &self.candidate;
-        output.end_table();
+    fn print(&self, with_value: bool) -> io::Result<()> {
+        let namespace = &self.candidate.namespace;
+        let key = self.candidate.key.as_str();
         match &self.held {
-            Some(held) => print_holder(held, output)?,
-            None => output.line(&format!(
-                "nobody holds {:?} in the namespace {namespace:?}",
-                key.as_str()
-            ))?,
+            Some(held) => print_holder(held)?,
+            None => print_line(format!("nobody holds {key:?} in the namespace {namespace:?}"))?,
         }
         if let Some(result) = &self.result {
-            print_result(result, with_value, output)?;
+            print_result(result, with_value)?;
         }
         if let Some(success) = &self.last_success {
-            print_success(success, output)?;
+            print_success(success)?;
         }
         let title = "Unfinished jobs, in the order in which they run";
-        print_jobs(title, self.jobs.iter(), self.job_count, output)?;
-        print_dead_letters(self.dead_letters.latest.iter(), self.dead_letters.count, output)
+        print_jobs(title, self.jobs.iter(), self.job_count)?;
+        print_dead_letters(self.dead_letters.latest.iter(), self.dead_letters.count)
     }
 }
 
-fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
-    print(std::slice::from_ref(held), output)?;
+fn print_holder(held: &Held) -> io::Result<()> {
+    Table::new(TITLES).print([held.row()])?;
     let holder = &held.holder;
     if let Some(since) = holder.since() {
-        output.line(&format!("  held since {}", date(since)))?;
+        print_line(format!("  held since {}", date(since)))?;
     }
     match Status::of(holder) {
         Status::Held | Status::OpenTie => {}
-        Status::Leader => output.line("  the holder is a leader, which keeps the lock for as long as it lives")?,
+        Status::Leader => print_line("  the holder is a leader, which keeps the lock for as long as it lives")?,
         Status::LeaderNotRenewing => {
-            output.line("  the leader has stopped renewing its lease; a standby can take over when it expires")?;
+            print_line("  the leader has stopped renewing its lease; a standby can take over when it expires")?;
         }
-        Status::HoldAtLeast => output.line(&format!(
+        Status::HoldAtLeast => print_line(format!(
             "  `hold_at_least` keeps the lock for {} after the acquire, even if the call has finished",
             humantime::format_duration(holder.hold_at_least().unwrap_or_default())
         ))?,
     }
     if let Some(tie) = holder.open_tie() {
-        output.line(&format!(
-            "  the lease of {} in {} ended {} ago",
-            printable(tie.owner()),
-            printable(tie.function()),
-            duration(tie.overdue)
-        ))?;
-        output.line(&format!("  {}", explain_tie(tie)))?;
+        let owner = printable(tie.owner());
+        let function = printable(tie.function());
+        let overdue = duration(tie.overdue);
+        print_line(format!("  the lease of {owner} in {function} ended {overdue} ago"))?;
+        print_line(format!("  {}", explain_tie(tie)))?;
     }
     if holder.shared_by() > 1 {
-        output.line(&format!(
+        print_line(format!(
             "  {} calls hold it at the same time; the holder shown above is the oldest",
             holder.shared_by()
         ))?;
@@ -254,7 +245,7 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
             (false, 1) => "waits with 1 call".to_owned(),
             (false, calls) => format!("waits with {calls} calls"),
         };
-        output.line(&format!("  {owner}{function} {waits}"))?;
+        print_line(format!("  {owner}{function} {waits}"))?;
     }
     Ok(())
 }
@@ -262,33 +253,28 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
 /// Returns when a result was cached and when it expires, by the local clock.
 fn result_times(result: &CachedResult) -> (Option<SystemTime>, Option<SystemTime>) {
     let now = SystemTime::now();
-    (
-        result.age.and_then(|age| now.checked_sub(age)),
-        now.checked_add(result.remaining),
-    )
+    let cached_at = result.age.and_then(|age| now.checked_sub(age));
+    (cached_at, now.checked_add(result.remaining))
 }
 
-fn print_result(result: &CachedResult, with_value: bool, output: &Output) -> Result<(), CliError> {
-    let function = result
-        .function
-        .as_deref()
-        .map_or_else(|| "a call".to_owned(), printable);
-    output.line(&format!("\nCached result of {function}:"))?;
+fn print_result(result: &CachedResult, with_value: bool) -> io::Result<()> {
+    let function = printable(result.function.as_deref().unwrap_or("a call"));
+    print_line(format!("\nCached result of {function}:"))?;
     let (cached_at, expires_at) = result_times(result);
     if let Some((cached_at, age)) = cached_at.zip(result.age) {
-        output.line(&format!("  cached at {} ({} ago)", date(cached_at), duration(age)))?;
+        print_line(format!("  cached at {} ({} ago)", date(cached_at), duration(age)))?;
     }
     if let Some(expires_at) = expires_at {
         let remaining = duration(result.remaining);
-        output.line(&format!("  kept until {} ({remaining} from now)", date(expires_at)))?;
+        print_line(format!("  kept until {} ({remaining} from now)", date(expires_at)))?;
     }
-    Ok(output.line(&match (&result.value, with_value) {
+    print_line(match (&result.value, with_value) {
         (Ok(value), true) => format!("  value: {}", printable(value)),
         (Ok(_), false) => "  pass `--value` to see the value".to_owned(),
         (Err(error), true) => format!("  the value could not be stored: {}", printable(error)),
         // The error message may quote the cached value, so it is also hidden without `--value`.
         (Err(_), false) => "  the value could not be stored; pass `--value` to see why".to_owned(),
-    })?)
+    })
 }
 
 fn result_json(result: &CachedResult, with_value: bool) -> String {
@@ -309,23 +295,20 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
     }
 }
 
-fn print_success(success: &LastSuccess, output: &Output) -> Result<(), CliError> {
+fn print_success(success: &LastSuccess) -> io::Result<()> {
     let period = humantime::format_duration(Duration::from_millis(success.period_ms));
     let finished = system_time(success.finished_ms);
-    output.line(&format!(
+    print_line(format!(
         "\nLast success of the periodic job, which runs every {period}:"
     ))?;
-    output.line(&format!("  for the tick {}", date(system_time(success.tick_ms))))?;
-    output.line(&format!(
-        "  finished at {} ({} ago) on {}",
-        date(finished),
-        duration(age(finished)),
-        printable(&success.owner)
-    ))?;
+    print_line(format!("  for the tick {}", date(system_time(success.tick_ms))))?;
+    let ago = duration(age(finished));
+    let owner = printable(&success.owner);
+    print_line(format!("  finished at {} ({ago} ago) on {owner}", date(finished)))?;
     match missed_ticks(success) {
         0 => {}
-        1 => output.line("  1 tick has passed without a success since then")?,
-        ticks => output.line(&format!("  {ticks} ticks have passed without a success since then"))?,
+        1 => print_line("  1 tick has passed without a success since then")?,
+        ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
     }
     Ok(())
 }

@@ -48,15 +48,13 @@ impl TargetArgs {
     pub(super) async fn connect(self) -> Result<Target, CliError> {
         let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
-            return Err(CliError::Usage(
-                "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL".to_owned(),
-            ));
+            let missing = "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL";
+            return Err(CliError::Usage(missing.to_owned()));
         };
         if url.starts_with("memory:") {
-            return Err(CliError::Usage(
-                "memory:// locks exist only inside one process, so the CLI cannot see them; pass the URL of a server"
-                    .to_owned(),
-            ));
+            let hidden =
+                "memory:// locks exist only inside one process, so the CLI cannot see them; pass the URL of a server";
+            return Err(CliError::Usage(hidden.to_owned()));
         }
         let named = self.namespace.or_else(|| variable("LOCK_NAMESPACE"));
         let manager = LockManager::builder()
@@ -170,11 +168,8 @@ impl Target {
         }
         // Report errors only for namespaces that the scan found. The default namespace is read even
         // if it was not found, and the database user may have no permission for it.
-        let failure = locks
-            .failures
-            .into_iter()
-            .find(|(namespace, _)| found.contains(namespace));
-        failure.map_or(Ok(()), |(_, error)| Err(error.into()))
+        let failure = found.iter().find_map(|namespace| locks.failures.remove(namespace));
+        failure.map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
@@ -282,10 +277,8 @@ fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
 
 /// Returns the namespace that is a prefix of `name`. If several are, returns the longest.
 fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a str> {
-    let namespaces = namespaces.iter().map(String::as_str);
-    namespaces
-        .filter(|namespace| name.starts_with(namespace))
-        .max_by_key(|namespace| namespace.len())
+    let prefixes = namespaces.iter().filter(|namespace| name.starts_with(*namespace));
+    prefixes.max_by_key(|namespace| namespace.len()).map(String::as_str)
 }
 
 /// Describes the server and namespace for use in a message, without credentials.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::holders::{Held, print, sort};
-use super::output::Output;
+use super::holders::{Held, TITLES, sort};
+use super::output::{Table, print_line, terminal_lines};
 use super::target::Target;
 use super::{CliError, Outcome};
 
@@ -11,8 +11,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The ANSI escape sequence that moves the cursor to the top left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
-    if output.json || output.terminal_lines().is_none() {
+pub(super) async fn run(target: &Target, prefix: &str, as_json: bool) -> Result<Outcome, CliError> {
+    if as_json || terminal_lines().is_none() {
         let instead =
             "`watch` needs a terminal and does not support `--json`; use `list` to write to a file or a script";
         return Err(CliError::Usage(instead.to_owned()));
@@ -22,12 +22,11 @@ pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> R
     loop {
         interval.tick().await;
         // Reserve lines for the header, the blank line, the count and the cursor.
-        let most = output.terminal_lines().unwrap_or_default().saturating_sub(4);
+        let most = terminal_lines().unwrap_or_default().saturating_sub(4);
         let (oldest, count) = oldest(target, prefix, most).await?;
-        output.end_table();
-        output.line(CLEAR)?;
-        print(&oldest, output)?;
-        output.line(&format!("\nheld: {count}"))?;
+        print_line(CLEAR)?;
+        Table::new(TITLES).print(oldest.iter().map(Held::row))?;
+        print_line(format!("\nheld: {count}"))?;
     }
 }
 
