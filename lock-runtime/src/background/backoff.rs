@@ -5,10 +5,8 @@ use std::time::Duration;
 
 /// Returns an endless series of delays that double from 50 ms up to 1 s.
 pub(crate) fn doubling_delays() -> impl Iterator<Item = Duration> + Send {
-    let longest = Duration::from_secs(1);
-    successors(Some(Duration::from_millis(50)), move |delay| {
-        Some(doubled(*delay, longest))
-    })
+    let next = |delay: &Duration| Some(doubled(*delay, Duration::from_secs(1)));
+    successors(Some(Duration::from_millis(50)), next)
 }
 
 fn doubled(delay: Duration, longest: Duration) -> Duration {

@@ -85,7 +85,7 @@ impl Clock {
                 // initialized.
                 match now.checked_duration_since(instant) {
                     Some(after) => moment.plus(after),
-                    None => BootInstant(moment.0.saturating_sub(nanos(instant.duration_since(now)))),
+                    None => moment.minus(instant.duration_since(now)),
                 }
             }
         }

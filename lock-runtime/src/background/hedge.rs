@@ -22,10 +22,8 @@ pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
     connect: impl Fn() -> F,
 ) -> Result<T, E> {
     let interval = || {
-        let background = background.get()?;
-        background
-            .is_hedging()
-            .then(|| INTERVAL.max(background.latency.get() * ROUND_TRIPS))
+        let background = background.get().filter(|background| background.is_hedging())?;
+        Some(INTERVAL.max(background.latency.get() * ROUND_TRIPS))
     };
     let extra_attempts = async {
         let mut next = Instant::now() + interval().unwrap_or(INTERVAL);

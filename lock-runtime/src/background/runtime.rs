@@ -38,40 +38,31 @@ pub(crate) struct BackgroundRuntime {
 }
 
 impl BackgroundRuntime {
-    /// Starts a new thread with a runtime that follows the real clock.
-    ///
-    /// # Errors
-    ///
-    /// The operating system's error, if it cannot start a thread.
-    pub(crate) fn on_own_thread() -> io::Result<Self> {
-        let (handle, thread) = BackgroundThread::start("distributed-lock")?;
-        Ok(Self {
-            clock: Clock::Real,
+    fn new(handle: Handle, clock: Clock, thread: Option<BackgroundThread>) -> Self {
+        Self {
+            clock,
             latency: Latency::default(),
             hedge_until: AtomicU64::new(0),
             handle,
             wakers: Arc::default(),
-            thread: Some(thread),
-        })
+            thread,
+        }
+    }
+
+    /// Starts a new thread with a runtime that follows the real clock.
+    pub(crate) fn on_own_thread() -> io::Result<Self> {
+        let (handle, thread) = BackgroundThread::start("distributed-lock")?;
+        Ok(Self::new(handle, Clock::Real, Some(thread)))
     }
 
     pub(crate) fn on_caller_runtime(handle: Handle) -> Self {
-        Self {
-            clock: Clock::Paused,
-            latency: Latency::default(),
-            hedge_until: AtomicU64::new(0),
-            handle,
-            wakers: Arc::default(),
-            thread: None,
-        }
+        Self::new(handle, Clock::Paused, None)
     }
 
     /// Returns a copy that has its own timers and does not keep the background thread alive.
     #[cfg(feature = "queue")]
     pub(crate) fn without_thread(&self) -> Arc<Self> {
-        let mut runtime = Self::on_caller_runtime(self.handle.clone());
-        runtime.clock = self.clock;
-        Arc::new(runtime)
+        Arc::new(Self::new(self.handle.clone(), self.clock, None))
     }
 
     /// Enables hedging until at least `until`: if a connection attempt hangs, another one starts in
@@ -88,10 +79,7 @@ impl BackgroundRuntime {
         &self.handle
     }
 
-    pub(crate) fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
+    pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> JoinHandle<F::Output> {
         self.handle.spawn(boxed(future))
     }
 
@@ -186,16 +174,14 @@ struct Alarm<'a> {
 
 impl Alarm<'_> {
     fn set(&mut self, at: BootInstant, waker: &Waker) {
-        let BackgroundRuntime {
-            wakers, clock, handle, ..
-        } = self.runtime;
+        let wakers = &self.runtime.wakers;
         if let Some(key) = self.key {
             return drop(wakers.replace(key, at, waker.clone()));
         }
         let (key, starts_driver) = wakers.insert(at, |_| waker.clone());
         self.key = Some(key);
         if starts_driver {
-            handle.spawn(boxed(wake_tasks(Arc::clone(wakers), *clock)));
+            self.runtime.spawn(wake_tasks(Arc::clone(wakers), self.runtime.clock));
         }
     }
 }

@@ -21,11 +21,6 @@ pub(crate) struct BackgroundThread {
 }
 
 impl BackgroundThread {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    ///
-    /// The operating system's error, if the thread or its tokio runtime cannot be created.
     pub(crate) fn start(name: &str) -> io::Result<(Handle, Self)> {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
@@ -46,9 +41,7 @@ impl BackgroundThread {
         let handle = started.recv().map_err(io::Error::other)??;
         Ok((handle, Self { stop }))
     }
-}
 
-impl BackgroundThread {
     /// Tells the thread to stop, even if tasks are still running. Does not join the thread, because
     /// this method may run on that very thread when the last release ends.
     pub(crate) fn stop(&self) {

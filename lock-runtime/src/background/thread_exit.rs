@@ -36,9 +36,7 @@ pub(crate) struct ReleaseInProgress {
 pub(crate) fn begin_release() -> ReleaseInProgress {
     ReleaseInProgress {
         _of_all: Arc::downgrade(&ALL_THREADS),
-        _of_thread: THIS_THREAD
-            .try_with(|UnfinishedReleases(releases)| Arc::downgrade(releases))
-            .ok(),
+        _of_thread: THIS_THREAD.try_with(|releases| Arc::downgrade(&releases.0)).ok(),
     }
 }
 
@@ -50,12 +48,10 @@ pub(crate) fn wait_at_thread_exit() {
 
 impl UnfinishedReleases {
     fn of_this_thread() -> Self {
-        let is_main = thread::current().name() == Some("main");
-        Self(if is_main {
-            Arc::clone(&ALL_THREADS)
-        } else {
-            Arc::default()
-        })
+        match thread::current().name() {
+            Some("main") => Self(Arc::clone(&ALL_THREADS)),
+            _ => Self(Arc::default()),
+        }
     }
 }
 
@@ -65,9 +61,8 @@ impl Drop for UnfinishedReleases {
         if cfg!(windows) {
             return;
         }
-        let Self(releases) = self;
         let began = Instant::now();
-        while Arc::weak_count(releases) > 0 && began.elapsed() < MAX_WAIT {
+        while Arc::weak_count(&self.0) > 0 && began.elapsed() < MAX_WAIT {
             thread::sleep(POLL_INTERVAL);
         }
     }

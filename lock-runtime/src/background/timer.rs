@@ -1,8 +1,8 @@
 //! A timer with many entries. A single task, the driver, sleeps until the earliest entry is due.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard};
 
 use slab::Slab;
 use tokio::sync::Notify;
@@ -74,15 +74,11 @@ impl<T> Default for Timer<T> {
 }
 
 impl<T: Clone> Timer<T> {
-    fn state(&self) -> MutexGuard<'_, TimerState<T>> {
-        self.state.lock()
-    }
-
     /// Adds an entry that is due at `at`. `make` receives the new entry's key and builds its value.
     /// Returns the key, and true if the caller must start the task that drives this timer.
     #[must_use]
     pub(crate) fn insert(&self, at: BootInstant, make: impl FnOnce(TimerKey) -> T) -> (TimerKey, bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.last_id += 1;
         let key = TimerKey {
             id: state.last_id,
@@ -106,7 +102,7 @@ impl<T: Clone> Timer<T> {
     /// Reschedules entries, ignoring removed ones. `entries` is iterated under the timer's mutex.
     /// Compute the times inside the iterator, so that a stale time cannot overwrite a newer one.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for (key, at) in entries {
             if state.move_to(key, at).is_some() {
                 self.wake_if_earlier(&mut state, at);
@@ -118,7 +114,7 @@ impl<T: Clone> Timer<T> {
     /// under the timer's mutex, because its destructor may lock that mutex.
     #[must_use]
     pub(crate) fn replace(&self, key: TimerKey, at: BootInstant, value: T) -> Option<T> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let former = std::mem::replace(&mut state.move_to(key, at)?.value, value);
         self.wake_if_earlier(&mut state, at);
         Some(former)
@@ -128,7 +124,7 @@ impl<T: Clone> Timer<T> {
     /// its destructor may lock that mutex.
     #[must_use]
     pub(crate) fn remove(&self, key: TimerKey) -> Option<T> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.entry(key)?;
         let entry = state.entries.try_remove(key.index)?;
         if entry.is_sorted {
@@ -142,21 +138,19 @@ impl<T: Clone> Timer<T> {
 
     /// Calls `find` on the values while holding the mutex, and returns the first `Some`.
     pub(crate) fn find_map<U>(&self, find: impl Fn(&T) -> Option<U>) -> Option<U> {
-        self.state().entries.iter().find_map(|(_, entry)| find(&entry.value))
+        let state = self.state.lock();
+        state.entries.iter().find_map(|(_, entry)| find(&entry.value))
     }
 
     pub(crate) fn values(&self) -> Vec<T> {
-        self.state()
-            .entries
-            .iter()
-            .map(|(_, entry)| entry.value.clone())
-            .collect()
+        let state = self.state.lock();
+        state.entries.iter().map(|(_, entry)| entry.value.clone()).collect()
     }
 
     /// Returns the values of the entries that are due at `now`. The entries stay in the timer, but
     /// are not returned again until [`update`](Self::update) gives them a new due time.
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.sort();
         let mut due = Vec::new();
         while let Some(&(at, key)) = state.times.first()
@@ -174,7 +168,7 @@ impl<T: Clone> Timer<T> {
     /// Sets and returns the driver task's next wake-up: the earliest due time. A pending wake-up is
     /// never postponed.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.sort();
         let first = state.times.first().map_or(BootInstant::NEVER, |(at, _)| *at);
         state.next_wake = if state.next_wake > now {
@@ -239,7 +233,7 @@ pub(crate) struct DriverGuard<T: Clone>(pub(crate) Arc<Timer<T>>);
 
 impl<T: Clone> Drop for DriverGuard<T> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.has_driver = false;
         state.next_wake = BootInstant::NEVER;
     }
