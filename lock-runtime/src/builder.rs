@@ -352,22 +352,16 @@ impl LockManagerBuilder {
         }
         let owner = self.owner.unwrap_or_else(default_owner);
         if owner.len() > 256 || owner.chars().any(char::is_control) {
-            return Err(invalid(
-                "owner",
-                "it must have at most 256 bytes and no control characters",
-            ));
+            let reason = "it must have at most 256 bytes and no control characters";
+            return Err(invalid("owner", reason));
         }
         if !has_complete_hash_tag(&self.settings.namespace) {
-            return Err(invalid(
-                "namespace",
-                "it has a `{` that does not start a Redis Cluster hash tag; write a complete, non-empty tag as in `{shop}:`, or remove the `{`",
-            ));
+            let reason = "it has a `{` that does not start a Redis Cluster hash tag; write a complete, non-empty tag as in `{shop}:`, or remove the `{`";
+            return Err(invalid("namespace", reason));
         }
         let Some(address) = self.address else {
-            return Err(invalid(
-                "url",
-                "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`, or pass a `LockStore` to `.store(…)`",
-            ));
+            let reason = "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`, or pass a `LockStore` to `.store(…)`";
+            return Err(invalid("url", reason));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
         // Make this thread, usually the main thread, wait for pending releases when it exits. This
@@ -400,16 +394,9 @@ impl LockManagerBuilder {
         let background = manager.0.background(&Key::from(""))?;
         // Run the check on the background runtime, but log its warnings to the caller's subscriber.
         let check = async move { backend.check(CONNECT_TIMEOUT).await };
-        match unconstrained(background.spawn(check.with_current_subscriber())).await {
-            Ok(result) => result?,
-            Err(error) => {
-                return Err(LockError::backend(
-                    None,
-                    "the connection attempt was interrupted; retry it",
-                    Some(error.into()),
-                ));
-            }
-        }
+        let checked = unconstrained(background.spawn(check.with_current_subscriber())).await;
+        let interrupted = "the connection attempt was interrupted; retry it";
+        checked.map_err(|error| LockError::backend(None, interrupted, Some(error.into())))??;
         Ok(manager)
     }
 }

@@ -264,11 +264,8 @@ impl LockError {
         reason: impl Into<String>,
         source: Option<Box<dyn Error + Send + Sync>>,
     ) -> Self {
-        let (reason, cause) = (
-            reason.into(),
-            source.as_ref().map(ToString::to_string).unwrap_or_default(),
-        );
-        let reason = reason.replace(&format!(" ({cause})"), "");
+        let cause = source.as_ref().map(ToString::to_string).unwrap_or_default();
+        let reason = reason.into().replace(&format!(" ({cause})"), "");
         let source = source.filter(|_| !reason.contains(&cause));
         Self::Unavailable { key, reason, source }
     }
@@ -317,11 +314,8 @@ impl LockError {
     /// Creates a `Conflict` for the key that another caller holds. If that key is unknown, the
     /// error names the first of `keys`.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
-        let key = holder
-            .as_ref()
-            .and_then(|holder| keys.all().get(holder.key_index))
-            .unwrap_or(keys.first())
-            .clone();
+        let index = holder.as_ref().map_or(0, |holder| holder.key_index);
+        let key = keys.all().get(index).unwrap_or(keys.first()).clone();
         let holder = holder.filter(StoredLock::is_known);
         let holder = holder.map(|stored| Box::new(Holder::of_conflict(key.clone(), stored)));
         Self::Conflict { key, waited, holder }

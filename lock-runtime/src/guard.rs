@@ -6,7 +6,7 @@ use crate::error::LockError;
 use crate::fence::Fence;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::release::{PendingRelease, ReleaseOutcome};
+use crate::lease::release::ReleaseOutcome;
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
@@ -64,20 +64,13 @@ impl LockGuard {
     pub async fn release(mut self) -> Result<(), LockError> {
         let pending = self.handle.release();
         let lease = self.handle.inner();
-        let lost = |reason| LockError::Lost {
-            key: lease.key().clone(),
-            reason,
-        };
-        let Some(pending) = pending else {
-            return lease.loss().map_or(Ok(()), |reason| Err(lost(reason)));
-        };
         let outcome = match pending {
-            PendingRelease::Done(outcome) => outcome,
-            pending => pending.wait().await,
+            Some(pending) => pending.wait().await,
+            None => lease.loss().map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost),
         };
         match outcome {
             ReleaseOutcome::Released => Ok(()),
-            ReleaseOutcome::Lost(reason) => Err(lost(reason)),
+            ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
             ReleaseOutcome::Failed(failure) => Err(failure.into_lock_error(lease.key())),
         }
     }

@@ -79,10 +79,10 @@ impl OpenTie {
 
     /// Names the transaction's process, or says where to look for it.
     pub(crate) fn process(&self) -> String {
-        self.pid.map_or_else(
-            || "see `pg_stat_activity` and `pg_prepared_xacts`".to_owned(),
-            |pid| format!("pid {pid}"),
-        )
+        match self.pid {
+            Some(pid) => format!("pid {pid}"),
+            None => "see `pg_stat_activity` and `pg_prepared_xacts`".to_owned(),
+        }
     }
 
     fn describe(&self) -> String {
@@ -171,6 +171,7 @@ impl LongHold {
     }
 }
 
+#[derive(Default)]
 struct ValueParts<'a> {
     token: &'a str,
     owner: &'a str,
@@ -190,10 +191,7 @@ impl<'a> ValueParts<'a> {
         else {
             return Self {
                 token: value,
-                owner: "",
-                function: "",
-                long_hold: LongHold::default(),
-                since: None,
+                ..Self::default()
             };
         };
         let mut parts = label.split('\t');
@@ -215,11 +213,8 @@ impl<'a> ValueParts<'a> {
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     let mut parts = value.split(|byte| *byte == b'\t').skip(2);
     let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
-    parts.next().is_some_and(is_number)
-        && parts
-            .next()
-            .is_some_and(|mode| mode.first().is_some_and(u8::is_ascii_alphanumeric))
-        && parts.next().is_none()
+    let is_mode = |part: &[u8]| part.first().is_some_and(u8::is_ascii_alphanumeric);
+    parts.next().is_some_and(is_number) && parts.next().is_some_and(is_mode) && parts.next().is_none()
 }
 
 /// Returns the `permits` option that is stored in a lock's value, or `None` if the lock is not a

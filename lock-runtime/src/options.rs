@@ -208,43 +208,30 @@ impl CallOptions {
 
     /// Adapts the options for leader election: the call waits without a limit, and its body is
     /// dropped when the lease is lost.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::InvalidOption`] if the caller has set `wait` or `continue_when_lost`.
     pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
         self.is_leader = true;
         self.stopped_by = StoppedBy::Library;
-        let (option, reason) = match (self.wait, self.on_lost) {
-            (Some(wait), _) if wait != MAX_DURATION => {
-                ("wait", "leader election always waits without a limit; remove `wait`")
-            }
-            (_, OnLost::Continue) => (
-                "continue_when_lost",
-                "a leader always steps down when its lease is lost, because another replica takes over; remove `continue_when_lost`",
-            ),
-            (_, OnLost::Abort) => return Ok(self.wait_forever()),
-        };
-        Err(LockError::invalid_option(Some(key), option, reason))
+        if self.wait.is_some_and(|wait| wait != MAX_DURATION) {
+            let reason = "leader election always waits without a limit; remove `wait`";
+            return Err(LockError::invalid_option(Some(key), "wait", reason));
+        }
+        if self.on_lost == OnLost::Continue {
+            let reason = "a leader always steps down when its lease is lost, because another replica takes over; remove `continue_when_lost`";
+            return Err(LockError::invalid_option(Some(key), "continue_when_lost", reason));
+        }
+        Ok(self.wait_forever())
     }
 
     /// Adapts the options for a periodic job: the call skips its run if the lock is held, but waits
     /// if the backend is unavailable.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::InvalidOption`] if an option is set that periodic jobs do not support.
     pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
         let one_at_a_time = "this option would let runs of a periodic job overlap";
+        let once_per_period = "`every` already prevents a second run in the same period";
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
             ("lock_all", keys.are_several(), "a periodic job must have a single key"),
             ("wait", has_wait, "`every` always waits without a limit"),
-            (
-                "hold_at_least",
-                self.hold_at_least.is_some(),
-                "`every` already prevents a second run in the same period",
-            ),
+            ("hold_at_least", self.hold_at_least.is_some(), once_per_period),
             ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
             ("reentrant", self.reentrant, one_at_a_time),
             ("shared", self.shared, one_at_a_time),
@@ -362,6 +349,33 @@ pub(crate) struct LeaseOptions {
 }
 
 impl CallOptions {
+    fn renew_period(&self, ttl: Duration) -> Result<Option<Duration>, String> {
+        match self.renew {
+            Renew::Never => Ok(None),
+            Renew::Third => Ok(Some(ttl / 3)),
+            Renew::Every(period) if period < MIN_RENEW => Err(format!(
+                "{period:?} is too short; write at least {MIN_RENEW:?}, or turn renewal off"
+            )),
+            Renew::Every(period) if period > ttl / 2 => Err(format!(
+                "{period:?} is over half of the ttl ({ttl:?}), so one lost reply would end the lease; write at most {:?}",
+                ttl / 2
+            )),
+            Renew::Every(period) => Ok(Some(period)),
+        }
+    }
+
+    fn mode(&self) -> Result<LockMode, &'static str> {
+        match (self.shared, self.permits) {
+            (true, Some(_)) => {
+                Err("`shared` allows any number of holders, but `permits` limits their number; remove one of them")
+            }
+            (false, Some(0)) => Err("it must be at least 1; with `permits = 0` nobody could acquire the lock"),
+            (true, None) => Ok(LockMode::Shared),
+            (false, None | Some(1)) => Ok(LockMode::Exclusive),
+            (false, Some(permits)) => Ok(LockMode::Permits(permits)),
+        }
+    }
+
     fn wait_limits(&self, default_wait: Option<Duration>, ttl: Duration) -> WaitLimits {
         let (holder, backend) = match (self.on_conflict, self.wait.or(default_wait)) {
             (OnConflict::Fail | OnConflict::Queue, _) => (None, None),
@@ -371,10 +385,8 @@ impl CallOptions {
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
             (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
             (OnConflict::Retry, None) => {
-                let holder = DEFAULT_WAIT
-                    .max(ttl.saturating_add(DEFAULT_WAIT_AFTER_TTL))
-                    .min(MAX_DURATION);
-                (Some(holder), Some(DEFAULT_WAIT))
+                let after_ttl = ttl.saturating_add(DEFAULT_WAIT_AFTER_TTL);
+                (Some(after_ttl.clamp(DEFAULT_WAIT, MAX_DURATION)), Some(DEFAULT_WAIT))
             }
         };
         let is_positive = |wait: &Duration| !wait.is_zero();
@@ -387,72 +399,26 @@ impl CallOptions {
 
 impl ResolvedOptions {
     /// Validates the options and fills in the manager's defaults.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::InvalidOption`] with the name of the option and how to fix it.
     pub(crate) fn new(
         options: &CallOptions,
         default_ttl: Duration,
         default_wait: Option<Duration>,
         key: &Key,
     ) -> Result<Self, LockError> {
-        let invalid = |option, reason| Err(LockError::invalid_option(Some(key), option, reason));
+        let invalid = |option, reason: &str| LockError::invalid_option(Some(key), option, reason);
         let ttl = round_down_to_millis(options.ttl.unwrap_or(default_ttl));
-        if let Err(reason) = check_ttl(ttl) {
-            return invalid("ttl", reason);
-        }
-        let renew_every = match options.renew {
-            Renew::Never => None,
-            Renew::Third => Some(ttl / 3),
-            Renew::Every(period) if period < MIN_RENEW => {
-                return invalid(
-                    "renew",
-                    format!("{period:?} is too short; write at least {MIN_RENEW:?}, or turn renewal off"),
-                );
-            }
-            Renew::Every(period) if period > ttl / 2 => {
-                return invalid(
-                    "renew",
-                    format!(
-                        "{period:?} is over half of the ttl ({ttl:?}), so one lost reply would end the lease; write at most {:?}",
-                        ttl / 2
-                    ),
-                );
-            }
-            Renew::Every(period) => Some(period),
-        };
+        check_ttl(ttl).map_err(|reason| invalid("ttl", &reason))?;
+        let renew_every = options.renew_period(ttl).map_err(|reason| invalid("renew", &reason))?;
         if let Some(max_hold) = options.max_hold.filter(|max_hold| *max_hold < ttl) {
-            return invalid(
-                "max_hold",
-                format!("{max_hold:?} is shorter than the ttl ({ttl:?}); increase `max_hold` or reduce `ttl`"),
-            );
+            let reason = format!("{max_hold:?} is shorter than the ttl ({ttl:?}); increase `max_hold` or reduce `ttl`");
+            return Err(invalid("max_hold", &reason));
         }
         let (min, max) = options.backoff;
         if min.is_zero() || min > max {
-            return invalid(
-                "backoff",
-                format!("{min:?}..{max:?}: the minimum must be above zero, and must not exceed the maximum"),
-            );
+            let reason = format!("{min:?}..{max:?}: the minimum must be above zero, and must not exceed the maximum");
+            return Err(invalid("backoff", &reason));
         }
-        let mode = match (options.shared, options.permits) {
-            (true, Some(_)) => {
-                return invalid(
-                    "permits",
-                    "`shared` allows any number of holders, but `permits` limits their number; remove one of them"
-                        .to_owned(),
-                );
-            }
-            (false, Some(0)) => {
-                return invalid(
-                    "permits",
-                    "it must be at least 1; with `permits = 0` nobody could acquire the lock".to_owned(),
-                );
-            }
-            (true, None) => LockMode::Shared,
-            (false, None | Some(1)) => LockMode::Exclusive,
-            (false, Some(permits)) => LockMode::Permits(permits),
-        };
+        let mode = options.mode().map_err(|reason| invalid("permits", reason))?;
         let wait = options.wait_limits(default_wait, ttl);
         let durations = [
             ("wait", wait.holder),
@@ -461,7 +427,7 @@ impl ResolvedOptions {
             ("backoff", Some(max)),
         ];
         if let Some((option, _)) = durations.iter().find(|(_, duration)| *duration > Some(MAX_DURATION)) {
-            return invalid(option, "it is over 100 years; use a shorter duration".to_owned());
+            return Err(invalid(option, "it is over 100 years; use a shorter duration"));
         }
         Ok(Self {
             site: options.site,
@@ -497,10 +463,9 @@ pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
             "{ttl:?} is too short: one slow reply would end the lease; write at least {MIN_TTL:?}"
         ))
     } else if ttl > MAX_DURATION {
-        Err(
-            "it is over 100 years, and a killed holder would keep the lock for that long; use a shorter duration"
-                .to_owned(),
-        )
+        let reason =
+            "it is over 100 years, and a killed holder would keep the lock for that long; use a shorter duration";
+        Err(reason.to_owned())
     } else {
         Ok(())
     }

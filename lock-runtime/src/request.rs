@@ -330,40 +330,33 @@ impl LockRequest {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        let LockRequest {
-            manager,
-            keys,
-            options,
-            fingerprint,
-        } = self;
-        let key = keys.first().clone();
+        let options = &self.options;
+        let key = self.keys.first().clone();
         let contradicts = [
             ("shared", options.shared),
-            ("permits", options.permits.is_some_and(|permits| permits > 1)),
+            ("permits", options.permits > Some(1)),
             ("reentrant", options.reentrant),
-            ("lock_all", keys.are_several()),
+            ("lock_all", self.keys.are_several()),
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
-            return Err(LockError::invalid_option(
-                Some(&key),
-                option,
-                format!(
-                    "`run_once` needs an exclusive lock on a single key that it acquires itself; remove `{option}`, or do not use `run_once`"
-                ),
-            ));
+            let reason = format!(
+                "`run_once` needs an exclusive lock on a single key that it acquires itself; remove `{option}`, or do not use `run_once`"
+            );
+            return Err(LockError::invalid_option(Some(&key), option, reason));
         }
         let result_codec = result_codec::<Result<T, E>, T>();
         let spec = ResultSpec {
             function: None,
             request: Some(options.site.function),
-            fingerprint,
+            fingerprint: self.fingerprint,
             ttl: result_ttl,
             read_back: result_codec.read_back,
         };
         // Declared before the body, so that the body is dropped before the lock is released.
         let mut handle = None;
-        let outcome = manager
-            .run_once(key, &options, (spec, result_codec), &mut handle, pin!(body))
+        let outcome = self
+            .manager
+            .run_once(key, options, (spec, result_codec), &mut handle, pin!(body))
             .await;
         run::end(handle, outcome?).await
     }
