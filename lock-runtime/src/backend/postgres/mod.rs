@@ -8,6 +8,8 @@ mod encryption;
 mod endpoint;
 mod error;
 #[cfg(feature = "queue")]
+mod job_requests;
+#[cfg(feature = "queue")]
 pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
@@ -356,10 +358,7 @@ impl Backend for PostgresBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]
-            jobs: Some(Arc::new(jobs::PostgresJobStore::new(
-                Arc::clone(&self.database),
-                namespace,
-            ))),
+            jobs: Some(Arc::new(jobs::PostgresJobStore::new(&self.database, namespace))),
             results: Some(Arc::clone(&self) as _),
             releases: self.database.releases.clone(),
             schedules: Some(Arc::clone(&self) as _),

@@ -1,0 +1,337 @@
+//! The job requests that are sent to the server, and their replies. The SQL function
+//! `apply_to_jobs` in `sql/jobs.sql` dispatches on the `do` field of each request.
+
+use std::time::Duration;
+
+use serde_derive::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::json::millis;
+use crate::backend::job_store::{
+    JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY,
+    MAX_STALLS, MAX_WORKER_DEATHS, NewJob, QueueCounts, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
+};
+
+/// No more jobs are added to a reply once its payloads exceed this size.
+const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
+/// The cap on the offset of a job listing. It is larger than any real offset, but small enough that
+/// `offset + limit` cannot overflow on the server.
+const MAX_OFFSET: u64 = 1 << 62;
+
+const STATES: [(JobState, &str); 5] = [
+    (JobState::Due, "due"),
+    (JobState::Delayed, "delayed"),
+    (JobState::Running, "running"),
+    (JobState::Unsupported, "unsupported"),
+    (JobState::Dead, "dead"),
+];
+
+/// A request with the fields that all job requests share.
+#[derive(Serialize)]
+pub(super) struct Envelope<'a> {
+    #[serde(flatten)]
+    pub(super) request: Request<'a>,
+    pub(super) namespace: &'a str,
+    /// The server takes an advisory lock for each of these names.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub(super) names: &'a [&'a str],
+}
+
+#[derive(Serialize)]
+#[serde(tag = "do", rename_all = "snake_case")]
+pub(super) enum Request<'a> {
+    Enqueue {
+        id: Uuid,
+        key: &'a str,
+        payload: &'a str,
+        delay_ms: u64,
+        attempts: u32,
+        limit: u64,
+    },
+    HasUnfinished {
+        key: &'a str,
+    },
+    Lease {
+        tokens: &'a [Uuid],
+        lease_ms: u64,
+        worker: &'a str,
+        worker_id: Uuid,
+        soonest: usize,
+        latest: usize,
+        supported: &'a [Uuid],
+        last_checked: u64,
+        check_limit: usize,
+        max_unsupported_ms: u64,
+        unsupported_error: &'static str,
+        min_attempts: u32,
+        max_stalls: u32,
+        max_delay_ms: u64,
+        max_bytes: u32,
+    },
+    Extend {
+        tokens: Vec<Uuid>,
+        lease_ms: u64,
+        /// Omitted if false, because the server only checks whether the field is present.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        starts: bool,
+    },
+    Settle {
+        id: Uuid,
+        token: Uuid,
+        notify: bool,
+        #[serde(flatten)]
+        result: Outcome<'a>,
+    },
+    MakeDue {
+        id: Uuid,
+    },
+    #[cfg(feature = "cli-core")]
+    Announce {
+        change: String,
+    },
+    Count,
+    ListJobs {
+        state: Option<&'static str>,
+        offset: u64,
+        limit: u32,
+        max_bytes: u32,
+    },
+    #[cfg(feature = "cli-core")]
+    ListGroup {
+        key: String,
+        limit: u32,
+    },
+    Find {
+        id: Uuid,
+    },
+    Cancel {
+        id: Uuid,
+    },
+    Withdraw {
+        id: Uuid,
+    },
+    Retry {
+        id: Uuid,
+        request: Uuid,
+    },
+    SweepDead {
+        until_ms: u64,
+        limit: u32,
+        send_back: bool,
+    },
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn enqueue(job: &'a NewJob) -> Self {
+        Self::Enqueue {
+            id: job.id,
+            key: &job.group,
+            payload: &job.payload,
+            delay_ms: millis(job.delay),
+            attempts: job.max_attempts,
+            limit: job.limit,
+        }
+    }
+
+    pub(super) fn lease(request: &'a LeaseJobsRequest) -> Self {
+        let (soonest, latest) = match request.upcoming {
+            LookAhead::Nothing => (0, 0),
+            LookAhead::Soonest(most) => (most, 0),
+            LookAhead::Latest(most) => (0, most),
+        };
+        Self::Lease {
+            tokens: &request.tokens,
+            lease_ms: millis(request.lease),
+            worker: &request.worker,
+            worker_id: request.worker_id,
+            soonest,
+            latest,
+            supported: &request.supported,
+            last_checked: request.last_checked,
+            check_limit: request.check_limit,
+            max_unsupported_ms: millis(request.max_unsupported_time),
+            unsupported_error: UNSUPPORTED_ERROR,
+            min_attempts: MAX_WORKER_DEATHS,
+            max_stalls: MAX_STALLS,
+            max_delay_ms: millis(MAX_RETRY_DELAY),
+            max_bytes: MAX_REPLY_BYTES,
+        }
+    }
+
+    pub(super) fn list_jobs(state: JobState, offset: u64, limit: u32) -> Self {
+        Self::ListJobs {
+            state: STATES.iter().find(|(known, _)| *known == state).map(|(_, name)| *name),
+            offset: offset.min(MAX_OFFSET),
+            limit,
+            max_bytes: MAX_REPLY_BYTES,
+        }
+    }
+}
+
+/// A [`JobResult`] as the SQL function `settle` reads it.
+#[derive(Serialize)]
+#[serde(tag = "result", rename_all = "snake_case")]
+pub(super) enum Outcome<'a> {
+    Done,
+    #[serde(rename = "handed back")]
+    HandedBack,
+    Dead {
+        cause: &'a str,
+        error: &'a str,
+    },
+    Unsupported {
+        cause: &'a str,
+        error: &'a str,
+    },
+    Postponed {
+        error: &'a str,
+        delay_ms: u64,
+        waits_for_lock: bool,
+    },
+    Retry {
+        cause: &'a str,
+        error: &'a str,
+        delay_ms: u64,
+        waits_for_lock: bool,
+    },
+}
+
+impl<'a> From<&'a JobResult> for Outcome<'a> {
+    fn from(result: &'a JobResult) -> Self {
+        match result {
+            JobResult::Done => Self::Done,
+            JobResult::HandedBack => Self::HandedBack,
+            JobResult::Dead { cause, error } => Self::Dead { cause, error },
+            JobResult::Unsupported { cause, error } => Self::Unsupported { cause, error },
+            JobResult::Postponed { delay, for_lock, error } => Self::Postponed {
+                error,
+                delay_ms: millis(*delay),
+                waits_for_lock: *for_lock,
+            },
+            JobResult::Retry {
+                delay,
+                for_lock,
+                cause,
+                error,
+            } => Self::Retry {
+                cause,
+                error,
+                delay_ms: millis(*delay),
+                waits_for_lock: *for_lock,
+            },
+        }
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Counts {
+    due: u64,
+    delayed: u64,
+    running: u64,
+    unsupported: u64,
+    dead: u64,
+    oldest_due_ms: Option<u64>,
+    now_us: u64,
+}
+
+impl Counts {
+    pub(super) fn into_counts(self) -> JobCounts {
+        JobCounts {
+            counts: QueueCounts {
+                due: self.due,
+                delayed: self.delayed,
+                running: self.running,
+                unsupported: self.unsupported,
+                dead: self.dead,
+                oldest_due: self.oldest_due_ms.map(Duration::from_millis),
+            },
+            now: self.now_us / 1_000,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(super) enum Found {
+    Ended(String),
+    Job(Box<Job>),
+}
+
+#[derive(Deserialize)]
+pub(super) struct Job {
+    id: Uuid,
+    state: String,
+    key: String,
+    payload: String,
+    stored_us: u64,
+    state_us: u64,
+    tried: u32,
+    attempts: u32,
+    worker: Option<String>,
+    cause: Option<String>,
+    error: Option<String>,
+    token: Option<Uuid>,
+    delay_ms: Option<u64>,
+    early_ms: Option<u64>,
+    age_ms: Option<u64>,
+}
+
+impl Job {
+    pub(super) fn into_record(self) -> Option<JobRecord> {
+        Some(JobRecord {
+            id: self.id,
+            state: STATES.iter().find(|(_, name)| self.state == *name)?.0,
+            group: self.key,
+            payload: self.payload,
+            stored: self.stored_us / 1_000,
+            at: self.state_us / 1_000,
+            attempts_made: self.tried,
+            max_attempts: self.attempts,
+            worker: self.worker,
+            cause: self.cause,
+            error: self.error,
+        })
+    }
+
+    fn into_leased(self) -> Option<LeasedJob> {
+        Some(LeasedJob {
+            id: self.id,
+            token: self.token?,
+            group: self.key,
+            payload: self.payload,
+            attempts_made: self.tried,
+            max_attempts: self.attempts,
+            delay: Duration::from_millis(self.delay_ms?),
+            early: Duration::from_millis(self.early_ms?),
+            age: Duration::from_millis(self.age_ms?),
+        })
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Leased {
+    leased: Vec<Job>,
+    upcoming: Vec<(Uuid, String)>,
+    dead: Vec<Uuid>,
+    unsupported: Vec<Job>,
+    next_ms: Option<u64>,
+}
+
+impl Leased {
+    pub(super) fn into_jobs(self) -> Option<LeasedJobs> {
+        let upcoming = |(id, group)| UpcomingJob { id, group };
+        let unsupported = |job: Job| UnsupportedJob {
+            id: job.id,
+            position: job.state_us,
+            payload: job.payload,
+        };
+        Some(LeasedJobs {
+            leased: self.leased.into_iter().map(Job::into_leased).collect::<Option<_>>()?,
+            upcoming: self.upcoming.into_iter().map(upcoming).collect(),
+            dead: self.dead,
+            unsupported: self.unsupported.into_iter().map(unsupported).collect(),
+            next: self.next_ms.map(Duration::from_millis),
+            lost_to_eviction: None,
+        })
+    }
+}
