@@ -39,13 +39,9 @@ pub(super) struct Encoded {
 
 impl Encoded {
     pub(super) fn new(request: &impl Serialize, names: &[&str]) -> Self {
-        let (json, names) = (
-            json::encode(request),
-            names.iter().map(|&name| name.to_owned()).collect(),
-        );
         Self {
-            json,
-            names,
+            json: json::encode(request),
+            names: names.iter().map(|&name| name.to_owned()).collect(),
             ..Self::default()
         }
     }
@@ -71,11 +67,10 @@ impl From<Request<'_>> for Encoded {
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
             }
-            Request::Acquire(acquire) if acquire.mode == "exclusive" && acquire.names.len() == 1 => Some((
-                acquire.token.to_string(),
-                acquire.value,
-                Some(acquire.ttl_ms.cast_signed()),
-            )),
+            Request::Acquire(acquire) if acquire.mode == "exclusive" && acquire.names.len() == 1 => {
+                let ttl_ms = acquire.ttl_ms.cast_signed();
+                Some((acquire.token.to_string(), acquire.value, Some(ttl_ms)))
+            }
             _ => None,
         };
         encoded

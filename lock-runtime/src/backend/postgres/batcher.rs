@@ -52,8 +52,12 @@ const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
+#[derive(Default)]
 pub(super) struct Connector {
     pub(super) endpoints: Vec<Endpoint>,
+    /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
+    /// connection pooler.
+    pub(super) direct: Option<Vec<Endpoint>>,
     /// The manager's namespace. It is `None` for a manager that never acquires locks, such as the
     /// CLI's, which neither installs the schema nor registers a namespace.
     pub(super) namespace: Option<String>,
@@ -79,26 +83,17 @@ impl Connector {
     }
 
     async fn connect(&self) -> BackendResult<Connection> {
-        let latency = self
-            .background
-            .get()
-            .map(|background| background.latency.get())
-            .unwrap_or_default();
+        let latency = self.background.get().map(|background| background.latency.get());
         let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
         // Connecting and logging in take up to eight round trips. Allow time for nine.
-        let (longest, started) = (
-            (OPEN_TIMEOUT * (1 + u32::from(is_patient)))
-                .max(latency * 9)
-                .max(self.first_timeout()),
-            Instant::now(),
-        );
-        let connection = hedged(&self.background, || {
-            Connection::open(&self.endpoints, &self.topics, longest)
-        })
-        .await
-        .inspect_err(|_| {
-            self.has_timed_out
-                .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
+        let longest = (OPEN_TIMEOUT * (1 + u32::from(is_patient)))
+            .max(latency.unwrap_or_default() * 9)
+            .max(self.first_timeout());
+        let started = Instant::now();
+        let open = || Connection::open(&self.endpoints, &self.topics, longest);
+        let connection = hedged(&self.background, open).await.inspect_err(|_| {
+            let has_timed_out = !is_patient && started.elapsed() >= longest;
+            self.has_timed_out.store(has_timed_out, Ordering::Relaxed);
         })?;
         self.has_connected.store(true, Ordering::Relaxed);
         match timeout(longest, self.prepare(&connection)).await {
@@ -111,13 +106,11 @@ impl Connector {
     }
 
     async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
-        let register = || Request::Register {
-            namespace: self.namespace.as_deref(),
-        };
+        let namespace = self.namespace.as_deref();
         let begin = || {
             join3(
                 schema::is_current(connection),
-                connection.run(Batch::new(vec![register().into()])),
+                connection.run(Batch::new(vec![Request::Register { namespace }.into()])),
                 connection.prepare(),
             )
         };
@@ -127,7 +120,7 @@ impl Connector {
                 return registered.and(prepared);
             }
         }
-        if self.namespace.is_none() {
+        if namespace.is_none() {
             return Err(BackendError::permanent(
                 "this database has no lock schema for this version of lock-runtime, and the CLI does not create one; check the database in the URL, and that the CLI is not newer than your services",
             ));
@@ -276,13 +269,10 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queu
                     .run(connection, &mut queue)
                     .await;
             }
-            Err(failure) => fail(
-                std::iter::from_fn(|| queue.pop()).collect(),
-                BackendError {
-                    applied: Applied::No,
-                    ..failure
-                },
-            ),
+            Err(mut failure) => {
+                failure.applied = Applied::No;
+                fail(std::iter::from_fn(|| queue.pop()).collect(), failure);
+            }
         }
     }
 }
@@ -337,19 +327,14 @@ impl RequestQueue {
                 drop(request.reply.send(Ok(Value::Null)));
                 continue;
             }
-            let Encoded {
-                json,
-                names: own,
-                is_release,
-                ..
-            } = &request.request;
-            has_woken |= *is_release && own.iter().any(|name| topics.release_is_sent(name));
+            let own = &request.request.names;
+            has_woken |= request.request.is_release && own.iter().any(|name| topics.release_is_sent(name));
             // Consecutive requests for the same locks take the same advisory locks, so count their
             // names only once towards `MAX_BATCH_NAMES`.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
                 names += own.len().max(1);
             }
-            bytes += json.len();
+            bytes += request.request.json.len();
             batch.push(request);
         }
         batch
@@ -389,10 +374,8 @@ impl<'a> Statements<'a> {
         if !self.running.is_empty() {
             connection.abandon(self.running.len());
         }
-        fail(
-            self.running.into_iter().flat_map(|(batch, _)| batch).collect(),
-            no_reply(Applied::Unknown),
-        );
+        let unanswered = self.running.into_iter().flat_map(|(batch, _)| batch);
+        fail(unanswered.collect(), no_reply(Applied::Unknown));
         replacement
     }
 
@@ -452,17 +435,13 @@ impl<'a> Statements<'a> {
     /// timed out.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
-            batch
-                .iter()
-                .map(|request| request.timeout)
-                .fold(MIN_STATEMENT_TIMEOUT, Duration::max)
+            let timeouts = batch.iter().map(|request| request.timeout);
+            timeouts.fold(MIN_STATEMENT_TIMEOUT, Duration::max)
         };
         let (first, sent) = self.running.front()?;
         let stalled_at = self.last_reply.max(*sent) + self.latency.stall_timeout(longest(first));
-        Some((
-            stalled_at,
-            self.running.iter().map(|(batch, sent)| *sent + longest(batch)).max()?,
-        ))
+        let deadline = self.running.iter().map(|(batch, sent)| *sent + longest(batch)).max()?;
+        Some((stalled_at, deadline))
     }
 
     /// Delivers the oldest statement's replies. Returns `None` if it failed.

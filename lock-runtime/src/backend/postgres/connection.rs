@@ -2,9 +2,8 @@
 //! state, so it works in transaction mode.
 
 use std::future::poll_fn;
-use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{try_join, try_join_all};

@@ -175,16 +175,14 @@ impl Endpoint {
     }
 
     fn unreachable(&self, error: io::Error) -> BackendError {
-        let failure = BackendError::transient(format!(
+        let mut failure = BackendError::transient(format!(
             "cannot connect to PostgreSQL at {}:{}{}; check the server, and the host and port in the URL",
             self.address,
             self.port,
             cause(&error)
         ));
-        BackendError {
-            source: Some(error.into()),
-            ..failure
-        }
+        failure.source = Some(error.into());
+        failure
     }
 }
 
@@ -295,14 +293,12 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
     let default = Keepalive::default();
     let idle = seconds(parameters, "keepalives_idle")?.or(default.idle);
     let is_on = parameters.number("keepalives")? != Some(0);
+    let user_timeout = parameters.number("tcp_user_timeout")?;
     Ok(Keepalive {
         idle: idle.filter(|_| is_on),
         interval: seconds(parameters, "keepalives_interval")?,
         count: parameters.number("keepalives_count")?.filter(|count| *count > 0),
-        user_timeout: match parameters.number("tcp_user_timeout")? {
-            Some(millis) => Duration::from_millis(millis.into()),
-            None => default.user_timeout,
-        },
+        user_timeout: user_timeout.map_or(default.user_timeout, |millis| Duration::from_millis(millis.into())),
     })
 }
 

@@ -13,7 +13,7 @@ use crate::backend::net::tls;
 use crate::backend::{Applied, BackendError};
 
 pub(super) fn classify(error: Error) -> BackendError {
-    let failure = match error.as_db_error() {
+    let mut failure = match error.as_db_error() {
         Some(refusal) => {
             let (kind, advice) = match refusal.code().code() {
                 "42501" => (
@@ -39,22 +39,17 @@ pub(super) fn classify(error: Error) -> BackendError {
             // Other errors may occur after the commit, or come from a pooler.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
-            BackendError::new(
-                kind,
-                applied,
-                format!("PostgreSQL refused: {}{advice}", refusal.message()),
-            )
+            let reason = format!("PostgreSQL refused: {}{advice}", refusal.message());
+            BackendError::new(kind, applied, reason)
         }
         None => {
             let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
             let what = advice(&error, &cause);
-            BackendError::new(Transient, Applied::Unknown, format!("{what} ({cause})"))
+            BackendError::unknown(format!("{what} ({cause})"))
         }
     };
-    BackendError {
-        source: Some(error.into()),
-        ..failure
-    }
+    failure.source = Some(error.into());
+    failure
 }
 
 /// Returns the message for a connection or TLS error, with advice if the cause is known.
@@ -91,14 +86,14 @@ fn is_tls_error(error: &Error) -> bool {
     error.to_string().contains("TLS handshake")
 }
 
+fn client_error(failure: &BackendError) -> Option<&Error> {
+    failure.source.as_ref()?.downcast_ref()
+}
+
 /// Returns true if the TLS handshake failed or the server rejected the login. In both cases, a
 /// second attempt with TLS switched off (or on, if it was off) may succeed.
 pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
-    let error = failure
-        .source
-        .as_ref()
-        .and_then(|source| source.downcast_ref::<Error>());
-    error.is_some_and(|error| match error.code() {
+    client_error(failure).is_some_and(|error| match error.code() {
         // Class 28 is "invalid authorization". PgBouncer reports all its errors, including a
         // rejected login, as 08P01.
         Some(code) => code.code().starts_with("28") || code.code() == "08P01",
@@ -109,7 +104,7 @@ pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
 /// If the login failed because of the user, password or database name, returns that part of the
 /// URL, as named in `LockError::InvalidUrl`.
 pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
-    let error = failure.source.as_ref()?.downcast_ref::<Error>()?;
+    let error = client_error(failure)?;
     // Match on the text of the source error, because `failure.reason` may combine the texts of two
     // login attempts, with and without TLS.
     let reason = error.source()?.to_string();

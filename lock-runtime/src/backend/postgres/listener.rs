@@ -9,7 +9,6 @@ use tokio::time::{sleep, timeout};
 
 use super::batcher::Connector;
 use super::connection::{Connection, OPEN_TIMEOUT};
-use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
 use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
@@ -17,11 +16,10 @@ use crate::background::backoff::JitteredBackoff;
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Receives notifications until the future is dropped. `direct` holds the endpoints of the setting
-/// `notifications_url`, which bypasses a connection pooler. With `None`, the main URL is used.
-pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>) {
+/// Receives notifications until the future is dropped.
+pub(super) async fn run(connector: Arc<Connector>) {
     loop {
-        let Some(mut connection) = connect(&connector, direct.as_deref()).await else {
+        let Some(mut connection) = connect(&connector).await else {
             tracing::info!(
                 "PostgreSQL is behind a pooler, so waiters poll every 500 ms; set `notifications_url` to wake them immediately"
             );
@@ -39,14 +37,14 @@ pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>
     }
 }
 
-/// Opens a connection and runs `LISTEN`, retrying until that succeeds. Returns `None` if `direct`
-/// is `None` and the main URL leads to a connection pooler, where `LISTEN` does not work.
-async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
+/// Opens a connection and runs `LISTEN`, retrying until that succeeds. Returns `None` if there is
+/// no `notifications_url` and the main URL leads to a connection pooler.
+async fn connect(connector: &Connector) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
     // Warn only about `notifications_url`. If the main URL fails, the other connections report it.
-    let mut must_warn = direct.is_some();
+    let mut must_warn = connector.direct.is_some();
     loop {
-        let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector, direct)).await;
+        let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector)).await;
         match attempt.unwrap_or_else(|_| Err(no_reply(Applied::No))) {
             Ok(connection) => return connection,
             Err(failure) if std::mem::take(&mut must_warn) => {
@@ -61,22 +59,15 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
     }
 }
 
-async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> BackendResult<Option<Connection>> {
-    let connection = Connection::open(
-        direct.unwrap_or(&connector.endpoints),
-        &connector.topics,
-        OPEN_TIMEOUT * 2,
-    )
-    .await?;
+async fn listen(connector: &Connector) -> BackendResult<Option<Connection>> {
+    let endpoints = connector.direct.as_ref().unwrap_or(&connector.endpoints);
+    let connection = Connection::open(endpoints, &connector.topics, OPEN_TIMEOUT * 2).await?;
     // Do not listen behind a pooler: it accepts LISTEN, but then lends the server connection to
     // other clients.
-    if direct.is_none() && connection.is_pooled {
+    if connector.direct.is_none() && connection.is_pooled {
         return Ok(None);
     }
-    connection
-        .client
-        .batch_execute("LISTEN distributed_lock")
-        .await
-        .map_err(classify)?;
+    let listening = connection.client.batch_execute("LISTEN distributed_lock").await;
+    listening.map_err(classify)?;
     Ok(Some(connection))
 }

@@ -19,7 +19,7 @@ mod password_file;
 pub(crate) mod schema;
 mod subscriptions;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ use crate::backend::{
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
 use crate::background::retry::retry;
-use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
 use crate::error::LockError;
 
@@ -88,9 +88,6 @@ struct Database {
     reports: Batcher,
     /// The task that runs `LISTEN`. The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
-    /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
-    /// connection pooler.
-    direct: Option<Vec<Endpoint>>,
     releases: ReleaseRetries,
     created: Instant,
     /// When expired rows may next be deleted, in minutes since `created`.
@@ -100,10 +97,15 @@ struct Database {
 }
 
 impl Database {
+    /// Returns true if `next_minute` has begun, and then sets it to the following minute.
+    fn is_due(&self, next_minute: &AtomicU64) -> bool {
+        let minute = self.created.elapsed().as_secs() / 60;
+        next_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
+    }
+
     /// Warns, at most once a minute, that the PostgreSQL session `pid` blocks VACUUM.
     fn warn_of_old_snapshot(&self, pid: u64) {
-        let minute = self.created.elapsed().as_secs() / 60;
-        if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
+        if self.is_due(&self.next_warning_minute) {
             tracing::warn!(
                 pid,
                 "a PostgreSQL session keeps an old snapshot, so VACUUM cannot remove the rows of released locks; end its transaction (see `pg_stat_activity`)"
@@ -114,8 +116,7 @@ impl Database {
     /// Deletes expired rows, at most once a minute. It is triggered by writes rather than a timer,
     /// so that an idle manager sends nothing.
     fn sweep_if_due(self: &Arc<Self>) {
-        let minute = self.created.elapsed().as_secs() / 60;
-        if self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
+        if self.is_due(&self.next_sweep_minute)
             && let Some(background) = self.connector.background.get()
         {
             let database = Arc::clone(self);
@@ -135,37 +136,27 @@ impl PostgresBackend {
             return Err(invalid_option("min_replicas", reason.to_owned()));
         }
         if settings.namespace.len() > MAX_NAMESPACE_BYTES {
-            return Err(invalid_option(
-                "namespace",
-                format!("it is too long for PostgreSQL; use at most {MAX_NAMESPACE_BYTES} bytes"),
-            ));
+            let reason = format!("it is too long for PostgreSQL; use at most {MAX_NAMESPACE_BYTES} bytes");
+            return Err(invalid_option("namespace", reason));
         }
-        let background = RuntimeRef::default();
+        let parse = |url| Endpoint::parse(url, settings);
+        let endpoints = parse(url)?;
+        let direct = settings.notifications_url.as_deref().map(parse).transpose();
         let connector = Arc::new(Connector {
-            endpoints: Endpoint::parse(url, settings)?,
+            endpoints,
+            direct: direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?,
             namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
-            topics: Arc::default(),
-            background: background.clone(),
-            data_loss_epoch: watch::Sender::new(0),
-            has_timed_out: AtomicBool::new(false),
-            has_connected: AtomicBool::new(false),
+            ..Connector::default()
         });
-        let direct = settings
-            .notifications_url
-            .as_deref()
-            .map(|url| Endpoint::parse(url, settings));
         let database = Database {
             locks: Batcher::new(&connector),
             renewals: Batcher::new(&connector),
             #[cfg(feature = "queue")]
             jobs: Batcher::new(&connector),
             reports: Batcher::new(&connector),
+            releases: ReleaseRetries::new(connector.background.clone()),
             connector,
             listener: OnceLock::new(),
-            direct: direct
-                .transpose()
-                .map_err(|error| invalid_option("notifications_url", error.to_string()))?,
-            releases: ReleaseRetries::new(background),
             created: Instant::now(),
             next_sweep_minute: AtomicU64::new(0),
             next_warning_minute: AtomicU64::new(0),
@@ -194,9 +185,8 @@ impl PostgresBackend {
             (may_recover && !retries.left().is_zero()).then_some(LOGIN_RETRY_DELAY)
         };
         let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
-        try_join(connect(&self.database.locks), connect(&self.database.renewals))
-            .await
-            .map(drop)
+        try_join(connect(&self.database.locks), connect(&self.database.renewals)).await?;
+        Ok(())
     }
 
     async fn send_acquire(
@@ -237,15 +227,13 @@ impl PostgresBackend {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + use<> {
         let request = Request::Release(Release::new(claim, Some(after), &self.namespace));
-        self.database
-            .locks
-            .request(request.into(), timeout)
-            .map(|status| match status? {
-                Status::Done => Ok(Released::Done),
-                Status::Missing => Ok(Released::Missing),
-                Status::Taken => Ok(Released::Taken),
-                Status::Locked => Err(error::unreadable_reply()),
-            })
+        let reply = self.database.locks.request(request.into(), timeout);
+        reply.map(|status| match status? {
+            Status::Done => Ok(Released::Done),
+            Status::Missing => Ok(Released::Missing),
+            Status::Taken => Ok(Released::Taken),
+            Status::Locked => Err(error::unreadable_reply()),
+        })
     }
 
     async fn renew_all(&self, claims: &[(&Claim, Duration)], timeout: Duration) -> BackendResult<Vec<Status>> {
@@ -263,11 +251,8 @@ impl PostgresBackend {
             }
             .into();
             let renewed: Vec<Status> = self.database.renewals.request(request, deadline.left()).await?;
-            for (reply, renewed) in replies
-                .iter_mut()
-                .filter(|reply| **reply == Status::Locked)
-                .zip(renewed)
-            {
+            let open = replies.iter_mut().filter(|reply| **reply == Status::Locked);
+            for (reply, renewed) in open.zip(renewed) {
                 *reply = renewed;
             }
             if !replies.contains(&Status::Locked) || retries.left().is_zero() {
@@ -281,15 +266,12 @@ impl PostgresBackend {
     /// unless `backlog` (lock name, maximum wait) is `None`.
     fn send<T: DeserializeOwned + 'static>(
         &self,
-        request: impl Into<Encoded>,
+        request: Request<'_>,
         timeout: Duration,
         backlog: Option<(&str, Duration)>,
     ) -> BackendFuture<'static, T> {
-        Box::pin(batcher::reply(self.database.locks.send(
-            request.into(),
-            timeout,
-            backlog,
-        )))
+        let pending = self.database.locks.send(request.into(), timeout, backlog);
+        Box::pin(batcher::reply(pending))
     }
 
     /// Sends an operator's request, and retries transient errors until `timeout`.
@@ -339,10 +321,8 @@ impl Server for PostgresBackend {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             // Queue the release now, not when the future is polled. Otherwise the caller's next
             // acquire could overtake it and find the lock still held.
-            let (release, reply) = (
-                self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT),
-                reply.clone(),
-            );
+            let release = self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT);
+            let reply = reply.clone();
             Box::pin(async move {
                 // Report the release as failed if the acquire got no reply, because the acquire may
                 // still reach the server after the release.
@@ -433,16 +413,10 @@ impl Backend for PostgresBackend {
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
-        let Database {
-            connector,
-            listener,
-            direct,
-            ..
-        } = &*self.database;
+        let connector = &self.database.connector;
         if let Some(background) = connector.background.get() {
-            listener.get_or_init(|| {
-                AbortOnDropHandle::new(background.spawn(listener::run(Arc::clone(connector), direct.clone())))
-            });
+            let listen = || AbortOnDropHandle::new(background.spawn(listener::run(Arc::clone(connector))));
+            self.database.listener.get_or_init(listen);
         }
         connector.topics.subscribe(to, &connector.background)
     }
@@ -479,23 +453,19 @@ impl Admin for PostgresBackend {
         only: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let (names, namespace) = ([name], &*self.namespace);
         let request = Request::ForceRelease {
-            names,
+            names: [name],
             by,
             only,
-            namespace,
+            namespace: &self.namespace,
         };
         self.send_with_retries(request, timeout)
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
         let (kind, key) = ("released by", &*claim.value.token.to_string());
-        let operator = self.send(
-            Request::Recall { kind, key },
-            REPLY_TIMEOUT,
-            Some((key, MAX_LOAD_DELAY)),
-        );
+        let backlog = Some((key, MAX_LOAD_DELAY));
+        let operator = self.send(Request::Recall { kind, key }, REPLY_TIMEOUT, backlog);
         Box::pin(async move { operator.await.ok().flatten() })
     }
 }
@@ -518,11 +488,8 @@ impl ResultStore for PostgresBackend {
     }
 
     fn load<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        self.send(
-            Request::Recall { kind: "result", key },
-            timeout,
-            Some((key, MAX_LOAD_DELAY)),
-        )
+        let backlog = Some((key, MAX_LOAD_DELAY));
+        self.send(Request::Recall { kind: "result", key }, timeout, backlog)
     }
 
     fn load_after_acquire<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {

@@ -190,10 +190,8 @@ impl Parameters {
             return Ok(Some(*meaning));
         }
         let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-        Err(self.invalid(
-            name,
-            &format!("has an unknown value; write one of {}", words.join(", ")),
-        ))
+        let problem = format!("has an unknown value; write one of {}", words.join(", "));
+        Err(self.invalid(name, &problem))
     }
 
     /// Parses the parameter `name` as a whole number, if it is set. A negative number counts as 0.
@@ -268,11 +266,8 @@ impl Parameters {
             if *name == "sslmode" {
                 value.make_ascii_lowercase();
             }
-            if let Some((other, _)) = self
-                .values
-                .get(name)
-                .filter(|other| other.1 == source && other.0 != value)
-            {
+            let other = self.values.get(name);
+            if let Some((other, _)) = other.filter(|other| other.1 == source && other.0 != value) {
                 match strength(&value).zip(strength(other)).filter(|_| *name == "sslmode") {
                     Some((of_alias, of_other)) if of_alias < of_other => continue,
                     Some(_) => {}
@@ -443,11 +438,8 @@ pub(super) fn user_file(unix: &str, windows: &str) -> Option<PathBuf> {
 
 fn known(name: &str) -> Option<&'static str> {
     let aliases = ALIASES.iter().map(|alias| alias.0);
-    KNOWN
-        .iter()
-        .map(|known| known.0)
-        .chain(aliases)
-        .find(|known| *known == name)
+    let names = KNOWN.iter().map(|known| known.0);
+    names.chain(aliases).find(|known| *known == name)
 }
 
 /// Returns true if the value of this parameter may be a password, for this client or another one.
@@ -484,12 +476,9 @@ fn split_port(server: &str) -> Result<(&str, &str), LockError> {
     };
     let without_port = || Some((bracketed.strip_suffix(']')?, ""));
     let parts = bracketed.split_once("]:").or_else(without_port);
-    parts.filter(|(address, _)| !address.is_empty()).ok_or_else(|| {
-        invalid(
-            "host",
-            "the IPv6 address in brackets is malformed; write it as in `[::1]:5432`",
-        )
-    })
+    let parts = parts.filter(|(address, _)| !address.is_empty());
+    let problem = "the IPv6 address in brackets is malformed; write it as in `[::1]:5432`";
+    parts.ok_or_else(|| invalid("host", problem))
 }
 
 fn decode(part: &'static str, text: &str) -> Result<String, LockError> {

@@ -57,6 +57,10 @@ impl Subscriptions {
         topic
     }
 
+    fn find(&self, name: &str) -> Option<Arc<Notifier>> {
+        self.by_name.lock().get(name).and_then(Weak::upgrade)
+    }
+
     fn subscribe_topic(
         self: &Arc<Self>,
         name: String,
@@ -74,11 +78,7 @@ impl Subscriptions {
     /// Wakes the local waiter for the lock `name`, or returns false if there is none. Called just
     /// before a release is sent, so that the waiter's acquire can join the same batch.
     pub(super) fn release_is_sent(&self, name: &str) -> bool {
-        let topic = self
-            .by_name
-            .lock()
-            .get(&format!("local {name}"))
-            .and_then(Weak::upgrade);
+        let topic = self.find(&format!("local {name}"));
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
@@ -86,8 +86,7 @@ impl Subscriptions {
     /// describes an operator's change to jobs, and is logged.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
-        let topic = self.by_name.lock().get(&name).and_then(Weak::upgrade);
-        if let Some(topic) = topic {
+        if let Some(topic) = self.find(&name) {
             if let Some(change) = change {
                 tracing::info!(%change, "an operator changed queued jobs");
             }
