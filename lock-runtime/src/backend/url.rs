@@ -9,11 +9,7 @@ use super::custom::{CustomBackend, DynStore};
 use super::memory::MemoryBackend;
 use super::net::url::{check_login, parse};
 #[cfg(feature = "redis")]
-use super::redis::RedisBackend;
-#[cfg(feature = "redis")]
-use super::redis::client::host_list::HostList;
-#[cfg(feature = "redis")]
-use super::redis::redlock::RedlockBackend;
+use super::redis::{RedisBackend, client::host_list::HostList, redlock::RedlockBackend};
 use super::settings::BackendSettings;
 use super::{Backend, invalid};
 use crate::background::clock::ClockSource;
@@ -45,11 +41,8 @@ pub(crate) fn open(
     };
     let is_postgres = matches!(address, BackendAddress::Url(url) if url.to_ascii_lowercase().starts_with("postgres"));
     if settings.notifications_url.is_some() && !is_postgres {
-        return Err(LockError::invalid_option(
-            None,
-            "notifications_url",
-            "only a `postgres://` backend supports this option; leave it out",
-        ));
+        let reason = "only a `postgres://` backend supports this option; leave it out";
+        return Err(LockError::invalid_option(None, "notifications_url", reason));
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
@@ -178,11 +171,8 @@ fn missing_feature(server: &str, feature: &str) -> LockError {
 
 fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
     if settings.min_replicas > 0 {
-        return Err(LockError::invalid_option(
-            None,
-            "min_replicas",
-            "`memory://` has no replicas; leave this option out",
-        ));
+        let reason = "`memory://` has no replicas; leave this option out";
+        return Err(LockError::invalid_option(None, "min_replicas", reason));
     }
     if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
         return Err(invalid(

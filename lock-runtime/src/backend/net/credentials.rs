@@ -1,7 +1,6 @@
 //! Fetches the user and password for each new connection from an application-provided callback.
 
 use std::error::Error;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

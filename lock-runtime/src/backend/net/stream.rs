@@ -1,7 +1,6 @@
 //! The byte streams between this process and a server: from the operating system, or from a
 //! simulated network.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 
