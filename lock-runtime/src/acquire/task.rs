@@ -360,7 +360,7 @@ impl<'a> Acquisition<'a> {
 
     async fn request(&mut self, queue: Option<QueueRequest>) -> Result<Granted, NotGranted> {
         let (task, sent) = (self.task, self.task.now());
-        let delay = task.with_queue(|queue| queue.position_delay);
+        let delay = task.with_queue(|queue| queue.position_delay());
         let request = AcquireRequest {
             ttl: self.claim.ttl,
             waited: sent.since(self.waiter.started.plus(delay)),
@@ -387,7 +387,7 @@ impl<'a> Acquisition<'a> {
                 self.queue_for_turn();
             }
             Err(NotGranted::Failed(failure)) if failure.kind == BackendErrorKind::Split => {
-                task.with_queue(|queue| queue.missing_reply = None);
+                task.with_queue(WaitQueue::record_reply);
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));

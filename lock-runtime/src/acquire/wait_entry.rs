@@ -72,7 +72,7 @@ impl<'a> WaitEntry<'a> {
 
     fn end_first_request(&mut self) {
         if std::mem::take(&mut self.is_counted) {
-            self.with_queue(|queue| queue.first_requests -= 1);
+            self.with_queue(WaitQueue::end_first_request);
         }
     }
 
@@ -96,7 +96,7 @@ impl<'a> WaitEntry<'a> {
             }
             // A call has separate timeouts for a held lock (`deadline`) and for an unavailable
             // backend. Fail now if requests have been failing for the whole backend timeout.
-            let missing_reply = self.with_queue(|queue| queue.missing_reply.clone());
+            let missing_reply = self.with_queue(|queue| queue.missing_reply());
             let backend_deadline = waiter.backend_deadline(missing_reply.as_ref().map_or(now, |(since, _)| *since));
             if let Some((_, reason)) = missing_reply
                 && now >= backend_deadline

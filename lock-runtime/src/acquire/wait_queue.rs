@@ -26,7 +26,7 @@ pub(super) struct WaitQueue {
     first_tries: bool,
     /// The number of semaphore callers that are making their first attempt themselves. They join
     /// `waiters` only if that attempt finds no free permit.
-    pub(super) first_requests: u32,
+    first_requests: u32,
     /// True if the lock has room for more holders even after the current batch has served all
     /// waiters. A new caller may then skip the queue.
     has_room: bool,
@@ -43,15 +43,15 @@ pub(super) struct WaitQueue {
     /// A batch of readers that arrives late can rank behind a writer and be refused. The task must
     /// then move behind that writer too. Otherwise only the task's own requests would be granted,
     /// and readers would get the lock one at a time.
-    pub(super) position_delay: Duration,
+    position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
     holder: Option<(StoredLock, BootInstant)>,
     /// When the current series of failed requests began, and the reason for the latest failure.
     /// `None` if the last request got a reply.
-    pub(super) missing_reply: Option<(BootInstant, String)>,
+    missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
-    pub(super) task: Option<Arc<Notify>>,
+    task: Option<Arc<Notify>>,
     /// After a hand-off to the last waiter, that waiter's release waits until this guard is
     /// dropped. This gives the acquire task time to leave the backend's wait queue.
     awaited_release: Option<DropGuard>,
@@ -99,6 +99,22 @@ impl WaitQueue {
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
+    }
+
+    pub(super) fn begin_first_request(&mut self) {
+        self.first_requests += 1;
+    }
+
+    pub(super) fn end_first_request(&mut self) {
+        self.first_requests -= 1;
+    }
+
+    pub(super) fn position_delay(&self) -> Duration {
+        self.position_delay
+    }
+
+    pub(super) fn task(&self) -> Option<Arc<Notify>> {
+        self.task.clone()
     }
 
     pub(super) fn waiters(&self) -> impl ExactSizeIterator<Item = &Arc<Waiter>> {
@@ -273,6 +289,14 @@ impl WaitQueue {
 
     pub(super) fn record_missing_reply(&mut self, sent: BootInstant, reason: &str) {
         reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
+    }
+
+    pub(super) fn record_reply(&mut self) {
+        self.missing_reply = None;
+    }
+
+    pub(super) fn missing_reply(&self) -> Option<(BootInstant, String)> {
+        self.missing_reply.clone()
     }
 
     /// Returns the last known holder, with its remaining ttl at `now`.

@@ -100,7 +100,7 @@ impl WaitQueues {
         if waiter.is_plain() {
             by_name.insert(name.to_owned(), WaitQueue::with_first(Arc::clone(waiter)));
         } else if let LockMode::Permits(_) = mode {
-            by_name.entry(name.to_owned()).or_default().first_requests += 1;
+            by_name.entry(name.to_owned()).or_default().begin_first_request();
         }
         Ok(None)
     }
@@ -122,7 +122,7 @@ impl WaitQueues {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
             let is_closed = |waiter: &Waiter| context.is_closed_to(waiter.options.caller);
-            let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task.clone()));
+            let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task()));
             for waiter in refused {
                 waiter.finish(Err(waiter.shut_down_error()));
             }

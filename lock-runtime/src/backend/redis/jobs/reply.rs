@@ -69,7 +69,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
 }
 
 fn leased_job(reply: &Value) -> Option<LeasedJob> {
-    let [id, token, group, payload, tried, attempts, delay, early, age] = array(reply)? else {
+    let [id, token, group, payload, made, max, delay, early, age] = array(reply)? else {
         return None;
     };
     Some(LeasedJob {
@@ -77,8 +77,8 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         token: uuid(token)?,
         group: text(group)?,
         payload: text(payload)?,
-        attempts_made: count(tried)?,
-        max_attempts: count(attempts)?,
+        attempts_made: count(made)?,
+        max_attempts: count(max)?,
         delay: duration(delay)?,
         early: duration(early)?,
         age: duration(age)?,
