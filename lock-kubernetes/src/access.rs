@@ -5,7 +5,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long a denial counts as temporary after an outage, or after a verb stops working.
+/// How long a denial counts as temporary, from an outage or from the first denial of a previously
+/// allowed verb.
 const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

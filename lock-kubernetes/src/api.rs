@@ -1,7 +1,6 @@
-//! Requests for the Leases of one namespace, and what their errors mean.
+//! Sends Lease requests for one namespace, and classifies their errors.
 //!
-//! `kube::Api` is not used, because it drops the `Date` header and the fields that it does not
-//! know.
+//! `kube::Api` is not used, because it drops the `Date` header and unknown fields.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -124,7 +123,7 @@ impl Api {
         // Watch from version "0". The Lease's own `resourceVersion` may be too old, and a watch
         // without a version may time out waiting for the server's cache.
         let request = kube::core::Request::new(self.path()?).watch(&parameters, "0");
-        // Not `request_events`, which in kube 4 ignores the status code.
+        // Avoid `request_events`: in kube 4, it ignores the status code.
         let body = self
             .client
             .request_stream(request.map_err(StoreError::permanent)?)
@@ -248,7 +247,7 @@ impl Api {
 }
 
 impl Response {
-    /// A 404 alone is not enough, because it may be about the namespace or come from a proxy.
+    /// Checks the body too, because a missing namespace or a proxy can also cause a 404.
     fn is_missing_lease(&self) -> bool {
         self.status == StatusCode::NOT_FOUND && self.body["details"]["kind"] == "leases"
     }

@@ -1,7 +1,7 @@
 //! Deletes the Leases that this crate has created, once nobody holds them.
 //!
-//! A release does not delete its Lease, for two reasons: a holder that crashes sends no release,
-//! and a Lease that is deleted too soon could be followed by a smaller fencing token.
+//! Deleting on release would miss the Leases of crashed holders. Also, a Lease that is recreated
+//! too soon could get a smaller fencing token.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,17 +14,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Dated};
 
-/// The shortest time between two sweeps. A released Lease becomes deletable within this time.
+/// The shortest time between two sweeps.
 const MIN_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// High enough to delete Leases as fast as one manager can create them.
 const CONCURRENT_DELETES: usize = 64;
-/// A failed sweep logs a warning only once this many Leases have been created. Leader election uses
-/// a single Lease, so it should not need the `delete` permission.
+/// How many Leases may pile up before a failed sweep logs a warning. This lets leader election,
+/// which uses one Lease, run without the `delete` permission.
 const TOLERATED_LEASES: u32 = 10;
 
-/// What the store tells the cleanup task.
+/// Tells the cleanup task when a Lease is created or released.
 #[derive(Default)]
 pub(crate) struct Activity {
     /// The number of Leases created since the last sweep that succeeded.
@@ -47,7 +47,8 @@ impl Activity {
     }
 }
 
-/// Sweeps at once, so that short-lived processes clean up after each other, and then periodically.
+/// Deletes unused Leases periodically. The first sweep runs at startup, so that even short-lived
+/// processes clean up.
 pub(crate) async fn run(api: Api, activity: Arc<Activity>) {
     loop {
         let swept = timeout(SWEEP_TIMEOUT, sweep(&api)).await;
@@ -91,7 +92,7 @@ async fn sweep(api: &Api) -> Result<Duration, StoreError> {
         }
         let deletes = stream::iter(unused).map(|lease| async move { api.delete(&lease).await });
         let results: Vec<_> = deletes.buffer_unordered(CONCURRENT_DELETES).collect().await;
-        // One successful delete is enough, because a policy may forbid deleting some Leases.
+        // A policy may forbid deleting some Leases, so the sweep fails only if every delete fails.
         has_deleted |= results.iter().any(Result::is_ok);
         failure = failure.or(results.into_iter().find_map(Result::err));
         page_token = page.next;

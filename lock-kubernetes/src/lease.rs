@@ -21,25 +21,25 @@ pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const TOKEN: &str = "distributed-lock/token";
 /// A copy of our holder's `leaseDurationSeconds`, in case client-go overwrites that field.
 const DURATION: &str = "distributed-lock/duration";
-/// A copy of our holder's `renewTime`. Other clients do not write this annotation, so its timestamp
-/// in `managedFields` is the time of our last renewal.
+/// A copy of our holder's `renewTime`. Only this library writes it, so its `managedFields`
+/// timestamp shows our last renewal.
 const RENEWED: &str = "distributed-lock/renewed";
 /// The time of the last acquire, which forms the high digits of the fencing token. It never
 /// decreases.
 const EPOCH: &str = "distributed-lock/epoch";
-/// A hash of the Lease's state, and when a client saw that state. Stands in for the renewal time if
-/// `managedFields` is missing.
+/// A hash of the Lease, and when a client saw it. Without `managedFields`, that time counts as the
+/// last renewal.
 const OBSERVED: &str = "distributed-lock/observed";
 /// The key, for operators.
 const KEY: &str = "distributed-lock/key";
 
-/// Timestamps are rounded down, so a write may have happened this much later than its timestamp.
+/// Timestamps are rounded down to this many seconds.
 const PRECISION: u64 = 1;
-/// The maximum clock skew between API servers. Adding it to `leaseDurationSeconds` also keeps
-/// client-go from taking over too early: client-go does not notice two renewals within one second.
+/// The maximum clock skew between API servers. Also pads `leaseDurationSeconds`, because client-go
+/// can miss a renewal within the same second and take over too early.
 const MAX_SKEW: u64 = 1;
-/// Extra seconds to wait for another client's Lease. A disconnected kube-scheduler keeps leading
-/// this long after expiry.
+/// Extra seconds to wait after another client's Lease expires. A disconnected kube-scheduler keeps
+/// leading that long.
 const FOREIGN_MARGIN: u64 = 2;
 /// The lease duration for a foreign holder that sets none. This is the Kubernetes default.
 const DEFAULT_DURATION: u64 = 15;
@@ -57,7 +57,7 @@ pub(crate) enum Expiry {
 }
 
 impl Lease {
-    /// Returns `None` unless `object` has the shape that the other methods rely on.
+    /// Returns `None` if `object` is not a well-formed Lease.
     pub(crate) fn from_json(object: Value) -> Option<Self> {
         let is_map = |value: &Value| value.is_object() || value.is_null();
         let metadata = &object["metadata"];
@@ -65,9 +65,9 @@ impl Lease {
         is_lease.then_some(Self(object))
     }
 
-    /// Builds a Lease that does not exist on the server yet. With this `resourceVersion`, a PUT
-    /// creates the Lease, or gets a conflict if it already exists. POST is not used, because an
-    /// RBAC rule with `resourceNames` cannot allow it.
+    /// Builds a new Lease. The dummy `resourceVersion` makes a PUT create the Lease, or fail with a
+    /// conflict if it exists. We avoid POST because RBAC rules with `resourceNames` cannot allow
+    /// it.
     pub(crate) fn new(name: &str, key: &str) -> Self {
         Self(json!({
             "apiVersion": "coordination.k8s.io/v1",
@@ -135,8 +135,8 @@ impl Lease {
         }
     }
 
-    /// Returns when the Lease expires. If it has both our holder and a foreign one, the later
-    /// expiry counts.
+    /// Returns when the Lease expires. If both this crate and another client have recorded a
+    /// holder, returns the later expiry.
     pub(crate) fn expiry(&self, now: u64) -> Expiry {
         let duration = self.0["spec"]["leaseDurationSeconds"].as_u64();
         let duration = duration.unwrap_or(DEFAULT_DURATION);
@@ -170,8 +170,7 @@ impl Lease {
         matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
-    /// Returns the time of the last write among the `managedFields` entries whose fields satisfy
-    /// `owns`.
+    /// Returns the latest write time in `managedFields`, counting only entries that match `owns`.
     fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
         let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
         let times = entries
@@ -251,7 +250,8 @@ impl Lease {
         is_holder || has_token
     }
 
-    /// Always writes a new value, because the API server ignores an update that changes nothing.
+    /// Sets `renewTime` to now. Adds 1 µs if the value would not change, because the API server
+    /// ignores no-op updates.
     fn set_renew_time(&mut self) -> String {
         let format = |time| humantime::format_rfc3339_micros(time).to_string();
         let now = SystemTime::now().max(UNIX_EPOCH);
@@ -283,8 +283,8 @@ impl Lease {
         Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
     }
 
-    /// Returns when this Lease may be deleted, if known. Deleting it sooner could let an API server
-    /// with a slow clock recreate it with a smaller epoch.
+    /// Returns when this Lease may be deleted, if known. If it were deleted sooner, an API server
+    /// with a slow clock could recreate it with a smaller fencing token.
     pub(crate) fn deletable_at(&self, now: u64) -> Option<u64> {
         match self.expiry(now) {
             Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),

@@ -6,8 +6,8 @@ const MAX_STEM_LENGTH: usize = 40;
 /// lock, so mutual exclusion still holds.
 const NAME_HASH_LENGTH: usize = 20;
 
-/// Returns the name of the Lease for `key`, for `resourceNames` in a Role. `key` must include the
-/// manager's namespace.
+/// Returns the name of the Lease for `key`. Use it in the `resourceNames` of an RBAC Role. `key`
+/// must include the manager's namespace.
 ///
 /// A key that is a valid Lease name is used as is, so that other clients find the Lease. Any other
 /// key becomes a readable prefix and a hash.

@@ -83,8 +83,8 @@ impl LeaseStore {
         self.state().held.insert(name, HeldLease { lease, written, ttl });
     }
 
-    /// Reads the Lease, lets `change` edit it, and writes it if `change` returns true. Starts again
-    /// after a conflict. Returns who held the Lease before, and the Lease as it was written.
+    /// Reads the Lease, applies `change`, and writes the Lease back if `change` returns true.
+    /// Retries on conflict. Returns the previous ownership and the written Lease.
     async fn update(
         &self,
         name: &str,
@@ -94,8 +94,8 @@ impl LeaseStore {
         let held = self.state().held.get(name).cloned();
         let held = held.filter(|held| held.lease.ownership(token) == Ownership::Held);
         let uid = held.as_ref().map(|held| held.lease.metadata("uid").to_owned());
-        // Ignore the cached Lease after an outage. If etcd was restored from a backup, it may have
-        // reused the cached `resourceVersion` for another holder's write.
+        // Ignore the cached Lease after an outage. If etcd was restored from a backup, the same
+        // `resourceVersion` may now belong to another holder's write.
         let held = held.filter(|held| !self.0.api.access().had_outage_since(held.written));
         let (mut cached, mut sent) = (held.map(|held| held.lease), None);
         for _ in 0..MAX_ATTEMPTS {
@@ -106,8 +106,8 @@ impl LeaseStore {
             let Some(mut lease) = current else {
                 return Ok((Ownership::Missing, None));
             };
-            // Our last write may have succeeded despite the conflict, because kube resends it after
-            // a 504.
+            // Check whether our last write succeeded after all. After a 504, kube resends a write,
+            // and the copy can conflict with the original.
             if sent.is_some() && sent.as_deref() == lease.renew_time() {
                 return Ok((Ownership::Held, Some(lease)));
             }
@@ -156,8 +156,8 @@ impl LockStore for LeaseStore {
             };
             if is_new {
                 self.0.activity.record_creation();
-                // While our request was in flight, another process may have created and deleted
-                // this Lease, and got a larger fencing token. Acquire again to get a current one.
+                // The fencing token may be stale: while our request was in flight, another process
+                // may have created and deleted this Lease. Acquire again to get a newer token.
                 if written.epoch() < now {
                     continue;
                 }
@@ -217,8 +217,8 @@ impl LockStore for LeaseStore {
     async fn released(&self, key: &str) -> Result<(), StoreError> {
         let (api, name) = (&self.0.api, lease_name(key));
         let mut events = pin!(api.watch(&name).await?);
-        // Start the watch before this read, so that no release is missed. The watch alone would not
-        // report a Lease that was already deleted.
+        // Read the Lease, because the watch does not report an earlier deletion. The watch must
+        // start first, so that no release is missed.
         let Dated { value: found, now } = api.get(&name).await?;
         let Some(held) = found.filter(|lease| !lease.is_free_at(now)) else {
             return Ok(());

@@ -162,9 +162,8 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
-    // The `once` and `fingerprint` expressions may use parameters, which have moved into the body
-    // by this point. So earlier generated statements store their values in `__once` and
-    // `__fingerprint`.
+    // `__once` and `__fingerprint` are evaluated earlier, because their expressions may use
+    // parameters that have now moved into the body.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),

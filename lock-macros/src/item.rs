@@ -47,7 +47,8 @@ pub(crate) enum Form {
     AsyncTrait(async_trait::BoxedBlock),
 }
 
-/// Parses the function. If it cannot be locked, adds the reason to `errors` and returns `None`.
+/// Parses the annotated function. If the attribute does not support it, adds an error and returns
+/// `None`.
 pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     let tokens = without_group(tokens);
     let (mut attrs, vis, mut sig, rest) = match head.parse2(tokens.clone()) {
@@ -100,7 +101,7 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     })
 }
 
-/// Parses a function up to the end of its signature. The last element is the remaining tokens.
+/// Parses a function's attributes, visibility and signature. Also returns the remaining tokens.
 pub(crate) fn head(input: ParseStream<'_>) -> syn::Result<(Vec<Attribute>, Visibility, Signature, TokenStream)> {
     let attrs = input.call(Attribute::parse_outer)?;
     Ok((attrs, input.parse()?, input.parse()?, input.parse()?))

@@ -47,8 +47,8 @@ use error::Errors;
 /// Runs an async function under a distributed lock. Each call acquires the lock, runs the body, and
 /// releases the lock no matter how the body ends. The lease is renewed while the body runs.
 ///
-/// Put it above all other attributes of an `async fn` that returns `Result<T, E>` with
-/// `E: From<LockError>`.
+/// The function must return `Result<T, E>` with `E: From<LockError>`. Put this attribute above all
+/// others.
 ///
 /// Options: `key`, `keys`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
 /// `fingerprint`, `delay`, `attempts`, `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`,

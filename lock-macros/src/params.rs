@@ -139,13 +139,13 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // No other macro needs the pattern's names, so destructure in the body. In the signature, a
-        // value that implements `Drop` would be dropped only after the lock is released.
+        // Destructure in the body. If the pattern stayed in the signature, its parts could be
+        // dropped after the lock is released.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // If another macro uses a name from this pattern, the pattern must stay in the signature. The
-    // cost is that the parts skipped by `..` or `_` are dropped only after the lock is released.
+    // Keep the pattern in the signature if another macro uses one of its names, even though the
+    // parts skipped by `..` or `_` then outlive the lock.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {

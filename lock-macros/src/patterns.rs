@@ -60,7 +60,7 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
         }
         // In `name @ pattern`, the name binds the whole value.
         Pat::Ident(pat) => pat.by_ref.is_none() && (pat.subpat.is_some() || !may_be_constant(&pat.ident)),
-        // A `&` pattern needs no hidden names: the function does not drop the referenced value.
+        // The function does not drop the value behind a `&`, so a `_` inside needs no name.
         Pat::Reference(_) => true,
         Pat::Paren(pat) => name_wildcards(&mut pat.pat, prefix, hidden),
         Pat::Tuple(pat) => pat.elems.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)),

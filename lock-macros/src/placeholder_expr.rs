@@ -50,11 +50,11 @@ fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStre
     Ok(quote!(#root #(#accesses)*))
 }
 
-/// Returns the parameter called `name`, with a span that points errors at the template literal.
+/// Returns the parameter `name`, with a span that points errors at the template literal.
 ///
-/// The name keeps the parameter's hygiene, so that a template in a `macro_rules!` macro can use a
-/// parameter from the macro's caller. If two parameters have this name, it takes the literal's
-/// hygiene instead.
+/// The span keeps the parameter's hygiene, so that a template inside `macro_rules!` can use a
+/// parameter passed to that macro. If two parameters have this name, the literal's hygiene selects
+/// one.
 fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
     let mut matches = item.bindings().filter(|binding| params::plain(binding) == name);
     let mut binding = matches.next()?.clone();
@@ -65,8 +65,8 @@ fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
     Some(binding)
 }
 
-/// Reports each string in the `keys` expression that contains a placeholder for a parameter. `keys`
-/// does not expand templates, so all calls would share the lock with that literal name.
+/// Rejects placeholders such as `"order:<id>"` in the `keys` expression. `keys` does not expand
+/// them, so all calls would share one lock.
 pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Errors) {
     for tree in tokens {
         if let TokenTree::Group(group) = tree {
@@ -96,11 +96,10 @@ fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
 /// Returns an error message for each `{id}`, `${id}` and `#{id}` that names a parameter. These look
 /// like placeholders but are literal text, so all values of `id` would share one lock.
 ///
-/// `{id}` may also be meant literally, as a Redis Cluster hash tag. So it is accepted in two cases:
+/// `{id}` is accepted as a Redis Cluster hash tag in two cases:
 ///
 /// - The key also has the real placeholder `<id>`.
-/// - The key has some other placeholder, and an option uses `id`. `used` lists the variables that
-///   the options use.
+/// - The key has some other placeholder, and another option uses `id` (`id` is in `used`).
 pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident]) -> Vec<String> {
     let roots: Vec<&str> = parts
         .iter()
@@ -110,8 +109,6 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         })
         .collect();
     let is_mistake = |written: &Placeholder| {
-        // A key without a real placeholder is the same for all calls, so there `{id}` is a mistake,
-        // not a hash tag.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);

@@ -72,7 +72,6 @@ pub(crate) struct OncePlan {
     pub(crate) formerly: Vec<LitStr>,
 }
 
-/// The options for jobs.
 pub(crate) struct QueuePlan {
     /// The span of `"queue"`. Errors point there if the function cannot run as a job.
     pub(crate) policy_span: Span,

@@ -21,9 +21,8 @@ use quote::{format_ident, quote_spanned};
 /// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
 /// ```
 ///
-/// These items are placed inside the annotated function, so that their names cannot conflict with
-/// those of another function. The trait bound on a parameter's type appears only in its `const`, so
-/// a wrong type causes one compile error, not several.
+/// The items go inside the annotated function, to avoid name conflicts. Only a parameter's `const`
+/// checks the trait bound, so an unsupported type causes just one compile error.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let parameters = queue.arguments.iter().enumerate().map(|(position, argument)| {
         let constant = parameter(position);
@@ -63,8 +62,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// The span makes the compiler point at the `formerly` option if the user lists the function's
-/// current path.
+/// Listing the current path is a compile error. The span points that error at the option.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -113,9 +111,9 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// For an associated function, this call fails to compile, with an error at `"queue"`. But if a
-/// free function has the same name, the worker calls the wrong function and reports an error at run
-/// time.
+/// The name resolves only to a free function, so an associated function gets a compile error at
+/// `"queue"`. If a free function has the same name, the worker calls it instead and reports an
+/// error at run time.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let arguments: Vec<TokenStream> = (0..queue.arguments.len())
         .map(|position| mixed(&format!("__arg{position}")))

@@ -164,10 +164,10 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// If the server rejects the password, the manager calls `credentials` again, first immediately
-    /// and then with backoff, for up to 3 s, so calls do not fail just because the password was
-    /// rotated. If `credentials` returns an error, panics, or takes longer than 3 s, the backend is
-    /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
+    /// If the server rejects the password, the manager calls `credentials` again immediately, and
+    /// then with backoff for up to 3 s. A password rotation therefore does not fail lock calls. If
+    /// `credentials` returns an error, panics, or takes longer than 3 s, the backend is unavailable
+    /// ([`LockError::Unavailable`]) until the next connection succeeds.
     ///
     /// The future must not block: it runs on the background thread of the manager, which also
     /// renews the leases. Several of these futures may run at the same time, and the manager may
@@ -277,7 +277,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Uses a simulated network. The manager then runs on the runtime of the caller, and uses its
+    /// Uses a simulated network. The manager then uses the caller's runtime and that runtime's
     /// clock.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]

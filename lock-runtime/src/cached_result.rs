@@ -5,8 +5,8 @@
 //! {"function":"shop::charge","fingerprint":"9f86d0…","ttl_ms":86400000,"value":{"receipt":7}}
 //! ```
 //!
-//! The record has no timestamp. A call may send its record twice, with `Tie::with_result` and again
-//! with the release, and PostgreSQL compares the two for equality.
+//! Do not add a timestamp: `Tie::with_result` and the release both send the record, and PostgreSQL
+//! checks that the two copies are equal.
 
 use std::time::Duration;
 

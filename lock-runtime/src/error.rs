@@ -32,9 +32,8 @@ pub enum LockError {
         /// that.
         holder: Option<Box<Holder>>,
     },
-    /// The backend did not reply, or it refused the request because it is out of memory, read-only
-    /// or still loading its data, or because the database user lacks a permission. The body did not
-    /// run.
+    /// The backend did not reply, or it refused the request. It may be out of memory, read-only or
+    /// still loading its data, or the database user may lack a permission. The body did not run.
     #[error("lock backend unavailable{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unavailable {
@@ -257,8 +256,8 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable). If `reason` quotes the message of `source`,
-    /// removes the quote or drops `source`, so that the error chain shows the message only once.
+    /// Creates an [`Unavailable`](Self::Unavailable). The message of `source` appears only once in
+    /// the error chain, even if `reason` quotes it.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,

@@ -13,10 +13,10 @@ use crate::lease::release::ReleaseOutcome;
 /// Dropping the guard releases the lock in the background. This works in a task, on a thread
 /// without a runtime, and while a runtime shuts down.
 ///
-/// A thread that exits waits up to 1 s for these background releases. This wait is not available on
-/// Windows, nor for the main thread with musl or on Android. On those platforms, exiting right
-/// after the drop may leave the lock held until its ttl expires. To prevent this, call
-/// [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before exiting.
+/// An exiting thread waits up to 1 s for these background releases. Threads on Windows do not wait,
+/// and neither does the main thread with musl or on Android. There, exiting right after the drop
+/// may leave the lock held until its ttl expires. To prevent this, call [`release`](Self::release)
+/// or [`shutdown`](crate::LockManager::shutdown) before exiting.
 ///
 /// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
 /// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
@@ -55,8 +55,8 @@ impl LockGuard {
     ///
     /// - [`LockError::Lost`] if the lock was no longer held. Another caller may have acquired it in
     ///   the meantime, so your most recent writes may not have been protected by the lock.
-    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is retried
-    ///   in the background until the ttl expires.
+    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s, or a little longer if
+    ///   it is known to be slow. The release is retried in the background until the ttl expires.
     ///
     /// # Cancel safety
     ///

@@ -10,8 +10,8 @@ use crate::key::Key;
 use crate::options::LeaseOptions;
 use crate::telemetry::millis;
 
-/// It is normal for a transaction that is tied to a lease to commit shortly after the lease has
-/// ended. A waiting call logs a warning only if the transaction is still open this long afterwards.
+/// How long a tied transaction may stay open after its lease has ended, before a waiting call logs
+/// a warning.
 const OPEN_TIE_GRACE: Duration = Duration::from_millis(500);
 
 /// A lock as the backend stores it.
@@ -54,8 +54,8 @@ pub(crate) struct OpenTie {
     /// The pid of the PostgreSQL process that runs the transaction. `None` after
     /// `PREPARE TRANSACTION`, or if the server cannot identify the process.
     pub(crate) pid: Option<u32>,
-    /// The lock value of the lease that the transaction is tied to. If the lock has several
-    /// holders, it may differ from [`StoredLock::value`], which describes the oldest holder.
+    /// The lock value of the transaction's lease. With several holders, this may differ from
+    /// [`StoredLock::value`].
     pub(crate) value: String,
     /// The time since the lease ended.
     pub(crate) overdue: Duration,
@@ -72,7 +72,7 @@ impl OpenTie {
         ValueParts::of(&self.value).function
     }
 
-    /// The time until [`OPEN_TIE_GRACE`] is over, or `None` if it is over.
+    /// Returns the rest of [`OPEN_TIE_GRACE`], or `None` if it has elapsed.
     pub(crate) fn grace_left(&self) -> Option<Duration> {
         OPEN_TIE_GRACE.checked_sub(self.overdue).filter(|left| !left.is_zero())
     }
@@ -130,9 +130,8 @@ pub struct WaitingProcess {
 /// The options that make a call hold its lock for a long time on purpose. Operators need them to
 /// tell such a lock from a stuck one.
 ///
-/// They are appended to the function name in the lock's value, as in
-/// `shop::project [leader ttl_ms=30000]`. They cannot have a tab-separated field of their own,
-/// because the Redis scripts count the fields to tell a shared lock from an exclusive one.
+/// The lock's value stores them after the function name: `shop::project [leader ttl_ms=30000]`. A
+/// separate field would make the Redis scripts mistake the lock for a shared one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LongHold {
     pub(crate) is_leader: bool,
@@ -244,8 +243,8 @@ impl Holder {
         }
     }
 
-    /// Builds a `Holder` from the backend's reply. `own_fence` looks up the fencing token for an
-    /// owner token, and finds it only if this manager holds the lock.
+    /// Builds a `Holder` from the backend's reply. `own_fence` returns the fencing token if this
+    /// manager holds the lock.
     pub(crate) fn new(key: Key, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {
         let token = Uuid::try_parse(token_of(&held.lock.value));
         Self {
@@ -282,8 +281,8 @@ impl Holder {
         self.parts().function
     }
 
-    /// When the holder's process sent the request that acquired the lock, according to that
-    /// process's clock. `None` if another client library holds the lock.
+    /// When the holder sent its successful acquire request, by the holder's own clock. `None` if
+    /// another client library holds the lock.
     #[must_use]
     pub fn since(&self) -> Option<SystemTime> {
         self.parts().since
@@ -385,8 +384,7 @@ impl Holder {
 }
 
 impl WaitingProcess {
-    /// The owner label of the process, as in [`Holder::owner`]. Empty with Redlock, whose servers
-    /// do not know it.
+    /// The owner label of the process, as in [`Holder::owner`]. Empty with Redlock.
     #[must_use]
     pub fn owner(&self) -> &str {
         ValueParts::of(&self.value).owner

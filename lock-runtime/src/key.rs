@@ -80,7 +80,7 @@ impl Key {
         &self.text
     }
 
-    /// The namespace of the manager that used the key last.
+    /// The namespace prefix, as last set by a manager.
     pub(crate) fn namespace(&self) -> &str {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }

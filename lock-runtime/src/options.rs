@@ -49,7 +49,7 @@ pub(crate) enum OnLost {
 /// Who is expected to cancel a body. This decides whether a cancellation logs a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
-    /// The caller, by dropping the call. That is usually an accident, so it logs a warning.
+    /// The caller drops the call. This is usually an accident, so a warning is logged.
     Caller,
     /// This library, which cancels the bodies of leaders, periodic jobs and queued jobs on purpose.
     /// No warning is logged.
@@ -317,8 +317,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// How long the call has already waited for its turn to read the cache. This time counts
-    /// against its `wait`.
+    /// The time that a `once` call has already spent waiting to read the result cache. It counts
+    /// against `wait`.
     pub(crate) delay: Duration,
 }
 

@@ -29,7 +29,8 @@ impl Default for QueueSettings {
 /// `tracing` spans cannot be sent to another process, so implement this trait with a system that
 /// can do so. With OpenTelemetry, for example, implement `inject` by calling the propagator's
 /// `inject_context` with the current context. Implement `extract` by calling the propagator's
-/// `extract`, and make the returned context the parent of the job's span, or a link.
+/// `extract`. Then set the returned context as the parent of the job's span, or link the span to
+/// it.
 ///
 /// ```
 /// use std::collections::BTreeMap;

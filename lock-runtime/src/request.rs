@@ -51,8 +51,8 @@ impl LockManager {
     /// Creates a request for several locks. It gets all of them, or none.
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
-    /// ignored. A waiting request normally holds none of the locks. If other callers overtake it
-    /// repeatedly, it keeps some locks for a limited time. On a
+    /// ignored. A waiting request normally holds none of the locks. To avoid starvation, a request
+    /// that is repeatedly overtaken keeps some of them for a limited time. On a
     /// [`LockStore`](crate::store::LockStore), a waiting request never keeps locks, so all keys
     /// must be free at once.
     ///
@@ -157,8 +157,8 @@ impl LockRequest {
         self
     }
 
-    /// If this request is made inside a body that already holds the same lock, shares that body's
-    /// lease. Default: such a request fails with [`LockError::Reentered`].
+    /// Lets this request share the lease of a surrounding body that holds the same lock. By
+    /// default, the nested request fails with [`LockError::Reentered`].
     pub fn reentrant(mut self) -> Self {
         self.options = self.options.reentrant();
         self
@@ -286,8 +286,8 @@ impl LockRequest {
     ///
     /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// [`LockManager::forget`] removes it earlier. After an `Err`, a panic, a lost lease or a
-    /// crash, nothing is cached, so the next call runs its body. A call that is already waiting
-    /// does so immediately.
+    /// crash, nothing is cached, so the next call runs its body. If a call is already waiting, it
+    /// runs its body immediately.
     ///
     /// The lock is held until the result is stored. If storing does not succeed within the lock's
     /// ttl, a warning is logged, and the next call runs its body again.

@@ -27,8 +27,8 @@ const QUEUE: &str = "`on_conflict = \"queue\"`";
 /// Returns the job options, or `None` if `on_conflict` is not `"queue"` or a check failed.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
     let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value == Policy::Queue) else {
-        // If `on_conflict` is misspelled, the user may have meant "queue", so do not also report
-        // `#[state]` and `#[serde]`.
+        // Skip this check if the value of `on_conflict` is invalid, because the user may have meant
+        // "queue".
         if args.on_conflict.is_some() || !args.has("on_conflict") {
             check_no_queue_attributes(item, errors);
         }
@@ -248,7 +248,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
     check_borrows_nothing(ty, &if_borrowed)
 }
 
-/// Fails if `ty` contains a borrow, with the message `if_borrowed`, or if it contains `impl Trait`.
+/// Fails if `ty` contains a borrow or `impl Trait`. `if_borrowed` is the message for a borrow.
 fn check_borrows_nothing(ty: &Type, if_borrowed: &str) -> syn::Result<()> {
     match borrowed_types::find(ty) {
         None => Ok(()),

@@ -99,13 +99,12 @@ pub(crate) struct Attempt<'a> {
     /// indices. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
-    /// The longest time that the next request may take. It doubles whenever a request uses all of
-    /// it and fails.
+    /// The timeout of the next request. It doubles whenever a request times out.
     timeout: Duration,
     /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
-    /// While these tokens exist, a shutdown waits for this attempt, even after its grace period. A
-    /// request in flight may still acquire a lock, which must then be released.
+    /// Makes a shutdown wait for this attempt, even after the grace period. A request in flight may
+    /// still acquire a lock, which must then be released.
     _tokens: [TaskTrackerToken; 2],
 }
 
@@ -198,7 +197,6 @@ impl<'a> Attempt<'a> {
     /// enough.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
         let acquirer = self.acquirer;
-        // Only temporary failures count as an outage.
         if matches!(
             failure.kind,
             BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed

@@ -25,8 +25,8 @@ use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
 const OPENS_AFTER: Duration = Duration::from_secs(5);
-/// Probes start this long after an outage began, which is before the breaker opens. If only some
-/// nodes of a cluster are down, a probe reaches a working node in time to keep the breaker closed.
+/// How long after an outage begins the probes start. Shorter than `OPENS_AFTER`, so that a
+/// successful probe can keep the breaker closed.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
 /// The breaker opens only after probes have failed for this long. Failed calls alone do not prove
 /// an outage: only one cluster node may be down, or a caller may have blocked its thread.
@@ -35,8 +35,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The probes stop when no call has arrived or ended for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// When no probes are running, the outage is assumed to be over this long after the last failed
-/// request.
+/// Without probes, an outage counts as over once no request has failed for this long.
 const MAX_FAILURE_AGE: Duration = Duration::from_millis(600);
 /// `last_reply` is updated at most once in this interval, so that concurrent calls rarely write to
 /// the same atomic.
@@ -62,7 +61,6 @@ struct State {
 struct Outage {
     since: BootInstant,
     last_failure: BootInstant,
-    /// When probing began during this outage, or `None` if it has not begun.
     probes_since: Option<BootInstant>,
     probes_until: BootInstant,
     reason: String,
@@ -117,8 +115,7 @@ impl CircuitBreaker {
             reason: failure.reason.clone(),
         });
         self.is_failing.store(true, Ordering::Relaxed);
-        // The breaker opens only after probes have run. Start them now, so that the next call that
-        // does not wait can fail fast.
+        // Start probing now, because the breaker cannot open until probes have failed too.
         if probes_since.is_none() && now.since(since) >= PROBES_AFTER {
             self.probe_until(&mut state, leases, now.plus(MIN_PROBING));
         }
@@ -166,8 +163,8 @@ impl CircuitBreaker {
         outage.probes_until = outage.probes_until.max(until);
         leases.background.hedge_until(until);
         if !std::mem::replace(&mut state.is_probing, true) {
-            // Pass only the context and the clock. If the task owned the runtime that it runs on,
-            // that runtime would outlive a dropped manager.
+            // Do not pass `leases`: the task would keep its own runtime alive after the manager is
+            // dropped.
             let probes = Arc::clone(self).send_probes(Arc::clone(&leases.context), leases.background.clock);
             leases.background.spawn(probes);
         }
@@ -197,8 +194,8 @@ impl CircuitBreaker {
         is_due
     }
 
-    /// Acquires and releases a lock that nobody else uses. A read would not do as a probe, because
-    /// a server can serve reads while it refuses writes.
+    /// Acquires and releases a dummy lock. A read is not enough, because a server may serve reads
+    /// but refuse writes.
     async fn probe(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
         let token = Uuid::new_v4();
         let mut key = Key::from(format!("{RESERVED_PREFIX}probe:{token}"));
@@ -233,8 +230,8 @@ impl CircuitBreaker {
     }
 }
 
-/// Returns true for the failures that count toward opening the breaker: those that make a call
-/// slow. Any other failure either ends the call at once, or affects only one key.
+/// Returns true if `failure` counts toward opening the breaker. Other failures do not count,
+/// because they fail fast or affect only one key.
 fn is_outage(failure: &BackendError) -> bool {
     matches!(
         failure.kind,

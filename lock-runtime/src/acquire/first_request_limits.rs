@@ -1,9 +1,8 @@
-//! Limits how many calls send their first request at the same time. This applies to `once` calls
-//! and to the readers (`shared` calls) of one lock, because no wait queue holds back their first
-//! requests.
+//! Limits how many `once` calls, and how many readers of one lock, send their first request at the
+//! same time. These requests bypass the wait queue.
 //!
-//! Without a limit, a burst would build many requests that the backend then rejects as overload,
-//! which slows down other requests. A call waits here before it builds its request.
+//! Without a limit, a burst would waste time building requests that the backend rejects as
+//! overload.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,21 +17,21 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The maximum number of concurrent first requests from the readers of one lock. Throughput does
-/// not suffer, because a connection's own limit on requests in flight is lower.
+/// How many readers of one lock may send their first request concurrently. A connection allows
+/// fewer requests in flight, so this costs no throughput.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
-/// The maximum number of concurrent cached-result reads, across all locks. At a round-trip time of
-/// 80 ms it allows 25,000 calls per second, about what two cores can send.
+/// The maximum number of concurrent reads of cached results, across all locks. With an 80 ms round
+/// trip, this limit allows 25,000 calls per second, about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no waiting call gets past the limit for this long, all waiting calls are let through. Such a
-/// stall means that the server is unreachable, or that nobody polls the futures of the calls ahead.
+/// If no call gets a permit for this long, all waiting calls proceed without one. Either the server
+/// is unreachable, or the calls that hold the permits are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
-    /// To let all waiting calls through, `watch` replaces this semaphore and closes the old one.
+    /// [`Self::watch`] closes and replaces this semaphore to let all waiting calls through.
     permits: Mutex<Arc<Semaphore>>,
     /// How many calls have got past the limit after waiting. `watch` detects a stall when this
     /// stops growing.
@@ -89,8 +88,7 @@ impl Limit {
         }))
     }
 
-    /// Detects a stall: if no waiting call gets a permit for a whole `interval`, lets them all
-    /// through.
+    /// Lets all waiting calls proceed without a permit if none gets one for a whole `interval`.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);
@@ -99,8 +97,8 @@ impl Limit {
                 break;
             }
         }
-        // Reset the flag first, so that a call that waits on the new semaphore starts a new `watch`
-        // task.
+        // Reset the flag before replacing the semaphore. Otherwise a call could wait on the new
+        // semaphore with no `watch` task.
         self.is_watched.store(false, Ordering::Release);
         let stuck = std::mem::replace(&mut *self.permits.lock(), Arc::new(Semaphore::new(self.capacity)));
         stuck.close();

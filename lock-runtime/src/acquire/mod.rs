@@ -39,8 +39,8 @@ use crate::telemetry::Telemetry;
 /// The total time for all requests and retries of a call that does not wait. It leaves a margin,
 /// because the call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call stops waiting for a place in `wait_for_entry` this long before its deadline, because it
-/// is unlikely to get the lock in the time left.
+/// `wait_for_entry` stops waiting for a permit this long before the call's deadline. Any later, the
+/// call would be unlikely to get the lock.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -91,7 +91,7 @@ impl Acquirer {
 
     /// Acquires all locks of `keys`, or none. The keys must already include the namespace.
     ///
-    /// Cancel safe: after a drop, whatever it has locked is released in the background.
+    /// Cancel safe: dropping the future releases any acquired locks in the background.
     pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseHandle, LockError> {
         let context = self.context();
         if context.is_closed_to(options.caller) {
@@ -100,9 +100,8 @@ impl Acquirer {
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // A multi-key call may skip its first request if one of its keys is known to be held,
-        // because the server would refuse it. Non-exclusive calls never skip, because they might
-        // share the lock.
+        // An exclusive multi-key call may skip its first request if one of its keys is known to be
+        // held. The server would refuse that request anyway.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -169,15 +168,14 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // No shutdown check is needed: a shutdown fails the earlier calls, which frees their
-        // permits.
+        // A shutdown also ends this wait, because it fails the calls that hold the permits.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits while too many calls of this process already wait for one of `keys`. Keep the returned
-    /// permit until the call stops waiting for its locks.
+    /// Limits how many calls of this process wait for the same key. Hold the returned permit until
+    /// the call stops waiting for its locks.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -187,8 +185,8 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // Waiting for a permit needs no check for a shutdown or an outage: the calls that hold the
-        // permits then fail and drop them.
+        // No shutdown or outage check is needed here: both make the earlier calls fail, which frees
+        // their permits.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -207,8 +205,7 @@ impl Acquirer {
         }
     }
 
-    /// Requests the lock. Retries temporary backend failures until `wait.backend` has elapsed since
-    /// `entered`.
+    /// Requests the lock, and retries temporary backend failures for up to `wait.backend`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -258,8 +255,8 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // If the deadline cut the last request short, its timeout says little. Report the
-                // failure of the request before it instead.
+                // If the deadline cut the last request short, report the previous failure, which is
+                // more informative.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
@@ -283,8 +280,8 @@ fn shut_down_error(key: &Key) -> LockError {
     LockError::ShutDown { key: Some(key.clone()) }
 }
 
-/// Returns true if `try_acquire` should not retry. Outages are often brief, so even a call that
-/// does not wait for the lock retries them.
+/// Returns true if `try_acquire` should not retry. Transient failures are retried even if the call
+/// does not wait for the lock.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

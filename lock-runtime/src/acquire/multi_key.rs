@@ -51,15 +51,16 @@ pub(super) async fn acquire(
     if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
         let parts = claim.parts();
         let steps = reserves.iter().filter_map(|index| parts.get(*index)).cloned().collect();
-        // Give reserved locks a short ttl, in case the process dies. Each request renews them.
+        // Give reserved locks a short ttl, so that they expire soon if the process dies. Each
+        // attempt renews them.
         let ttl = request.ttl.min(queue.position_ttl);
         let short = AcquireRequest { ttl, ..request };
         let reply = in_steps(acquirer, claim, short, steps, Keeps::Earlier, busy_key, timeout).await?;
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // The claim now holds all locks. Request them again, to get a common fencing token and the
-        // full ttl. Mark the request as repeated, so that a failure releases all the locks.
+        // All locks are now held. Request them again to get one fencing token and the full ttl.
+        // With a `request_number` above 1, a failure releases them all.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -72,7 +73,7 @@ pub(super) async fn acquire(
     in_steps(acquirer, claim, whole, steps, Keeps::Nothing, busy_key, timeout).await
 }
 
-/// Decides which locks a claim keeps while it waits for another lock.
+/// Which locks a claim keeps while it waits for a busy lock: none, or those of the earlier steps.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Keeps {
     Nothing,
@@ -105,8 +106,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // If the server is slow, save a round trip by requesting all locks in the first round. A call
-    // that does not wait for held locks could otherwise time out.
+    // On a slow server, request all locks in one round. Two rounds could make a non-waiting call
+    // time out.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -114,8 +115,8 @@ async fn in_steps(
         busy_step.unwrap_or(0)
     };
     let (first, rest) = steps.split_at(last_of_first + 1);
-    // A repeated request may already be queued for any of the locks, so a drop must clean up all of
-    // them.
+    // An earlier request may have queued the claim for any of its locks, so cancellation must clean
+    // up all of them.
     let requested = if request.is_repeated() { &steps } else { first };
     let mut taken = Taken {
         acquirer,
@@ -133,8 +134,8 @@ async fn in_steps(
             Keeps::Earlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // Release the keys that the claim holds or is queued for, except the steps in `kept`. The
-        // backend itself cleans up after a refused or failed request.
+        // Release every step outside `kept` that was granted or queued. The backend cleans up
+        // refused and failed steps itself.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),

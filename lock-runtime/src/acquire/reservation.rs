@@ -1,9 +1,9 @@
 //! Keeps a multi-key call from starving.
 //!
-//! A multi-key call normally waits for one lock at a time and holds none in the meantime. Under
-//! contention, whenever that lock becomes free, another of its locks may be held. So when the same
-//! lock blocks the call for the second time, the call starts a reservation: it acquires the locks
-//! in a fixed order, and keeps the ones it has while it waits for the next.
+//! A multi-key call normally waits for one lock at a time and holds none in the meantime. It can
+//! starve if, whenever that lock becomes free, another of its locks is held. So when the same lock
+//! blocks the call for the second time, the call starts a *reservation*: it acquires its locks in a
+//! fixed order, and keeps them while it waits for the next one.
 //!
 //! A reservation expires, to break deadlocks: the holder of the awaited lock may need a reserved
 //! lock in a nested call. The next reservation lasts longer and starts with the lock that blocked
@@ -43,8 +43,8 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // The call now waits for a different key, which takes a few more round trips. Extend
-            // the reservation, but only a limited number of times, so that it eventually ends.
+            // Waiting for a different key costs a few more round trips, so extend the reservation.
+            // The limit ensures that the reservation still expires.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }
@@ -68,8 +68,7 @@ impl Reservation {
         if self.until.is_some() { &self.order } else { &[] }
     }
 
-    /// Returns true if the call's reservation holds a lock that the call had to wait for earlier.
-    /// Other calls probably want that lock too.
+    /// Returns true if the call has reserved a contended lock: one that it had to wait for earlier.
     pub(super) fn keeps_busy_key(&self) -> bool {
         let awaited = self.waited_for.last();
         let mut kept = self.order().iter().take_while(|key| awaited != Some(key));

@@ -31,17 +31,15 @@ use crate::holder::{LongHold, StoredLock};
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The initial ttl of a lock that a release passes to the next waiting process. The ttl is short in
-/// case that process has died. The server's latency is added to this value.
+/// The initial ttl of a lock that a release passes to a waiting process, not counting server
+/// latency. It is short, because the waiter may have died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// The longest that the acquire task waits for a caller to send its own request or to read a cached
-/// result. After that, it serves the other waiters.
+/// How long the acquire task waits for one slow caller before it serves the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// If the task's next poll is later than planned by this much, the task loses its wait queue
-/// position.
+/// How late a poll may be before the task loses its wait queue position.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
@@ -104,8 +102,8 @@ impl AcquireTask {
         }
     }
 
-    /// Waits while the first waiter sends its own request. Skips that waiter if it takes too long
-    /// (its future may not be polled), so that it cannot block the others.
+    /// Waits while the first waiter sends its own request. Skips that waiter after a timeout, so
+    /// that an unpolled future cannot block the queue.
     async fn wait_for_first_try(&self) {
         let patience = self.acquirer.background().latency.at_least(CALLER_TIMEOUT);
         if !self.wait_for_change(patience).await {
@@ -184,8 +182,8 @@ impl<'a> TaskClaim<'a> {
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
     /// `None` if the backend stores nothing for the claim.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // Retry a failed release for as long as the claim could hold the lock: it may stay queued
-        // for `position_ttl`, and then hold the lock for `ttl`.
+        // Retry a failed release until the claim must have expired: `position_ttl` in the wait
+        // queue, plus `ttl` as the holder.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -201,8 +199,8 @@ impl Drop for TaskClaim<'_> {
 /// The series of requests that leads to one grant.
 struct Acquisition<'a> {
     task: &'a AcquireTask,
-    /// The waiter that was first in the local queue when this acquisition began. Its start time
-    /// sets the claim's place in the backend's wait queue, even after the waiter has left.
+    /// The first local waiter when this acquisition began. Even if this waiter leaves, its start
+    /// time sets the claim's position in the backend's wait queue.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
     attempt: Attempt<'a>,
@@ -231,8 +229,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Runs until a waiter gets the lock or no waiter needs it. `is_held_here` means that the
-    /// previous waiter has just received the lock.
+    /// Runs until a waiter gets the lock or all waiters have left. `is_held_here` is true if a
+    /// waiter in this process has just got the lock.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
         let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
         if needs_release && self.task.acquirer.context().capabilities.acquires_with_release {
@@ -293,9 +291,9 @@ impl<'a> Acquisition<'a> {
         {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
         }
-        // The waiter that created the claim may have left, so describe the current receiver in the
-        // lock's value. Do not change the value while the claim holds a lock: Redis identifies the
-        // holder by it.
+        // Show the current waiter's function in the lock's value, because the original waiter may
+        // have left. Never change the value while the claim holds a lock: Redis identifies the
+        // holder by that value.
         if !self.claim.was_granted
             && self.reservation.until.is_none()
             && let Some(receiver) = self.receiver()
@@ -329,8 +327,8 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until.is_none() {
-            // Operators see `since` as the time when the lock was acquired, so update it before the
-            // next request, which may get the lock.
+            // The next request may get the lock, so update `since`. Operators see it as the time of
+            // acquisition.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
@@ -391,8 +389,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Let the next task poll the lock. Each task needs a request of its own to find out
-                // whether the outage affects its keys.
+                // Give up the turn, so that the next task can poll. The outage may not affect that
+                // task's keys.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -410,9 +408,8 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// For a multi-key call, gets in line for a [`Turn`] to poll the key that blocked the last
-    /// request. Only one task of this process polls a key at a time. Does nothing if this task is
-    /// already in line for that key.
+    /// Queues a multi-key call for its [`Turn`] to poll the key that blocks it. Only one task per
+    /// process polls a key at a time.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let busy_key = self.attempt.busy_key.and_then(|index| keys.all().get(index));
@@ -421,8 +418,8 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // Poll without waiting for a turn. This call has reserved a contended lock, so any
-            // delay would also delay the calls that wait for that lock.
+            // Poll without waiting for a turn: this call has reserved another contended lock, and
+            // blocks that lock's waiters meanwhile.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name != name) {
             let turns = &task.acquirer.waiters.turns;
@@ -437,7 +434,7 @@ impl<'a> Acquisition<'a> {
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-                // If a tied transaction blocks the lock, poll again in time to warn about it.
+                // Wake up in time to warn about a tied transaction that blocks the lock.
                 let grace = holder.as_ref().and_then(|holder| holder.tie.as_ref()?.grace_left());
                 let check_delay = grace.map_or(check_delay, |left| check_delay.min(left));
                 // Add 1 ms, because servers round the remaining ttl down.
@@ -455,15 +452,14 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Returns the grant in a notification, if it is still usable. `request` is the most recent
-    /// request.
+    /// Returns the grant in `message`, if it is for the latest `request` and still usable.
     fn granted_by(&self, message: Notification, request: QueueRequest) -> Option<Granted> {
         let Notification::Granted { fence, request_number } = message else {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // Accept only a grant for the latest request, because an older grant may have expired. Half
-        // of the ttl, counted from the request, must remain for the first renewal.
+        // A grant for an older request may have expired, so ignore it. Also ignore a grant with
+        // less than half of its ttl left, because the first renewal needs that time.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -480,9 +476,8 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // Skip this read if a waiter has timed out: there is time for only one more request, which
-        // must be the acquire. If the lock is still held, that waiter reads the cached result
-        // itself.
+        // If a waiter has timed out, skip the read: its one remaining request must be the acquire.
+        // That waiter reads the cached result itself if the acquire is refused.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }

@@ -1,8 +1,8 @@
 //! Lets only one task at a time poll a contended lock.
 //!
-//! A process has one acquire task for each set of keys that its calls wait for. If 1,000 sets
-//! shared one contended key, 1,000 tasks would poll it, and each request would read 1,000 wait
-//! queue positions on the server. So the tasks take turns, oldest call first.
+//! Calls that wait for the keys `[a, b]` and `[a, c]` have separate acquire tasks, and both tasks
+//! poll `a`. With many tasks, the polls would overload the server. So the tasks take turns, oldest
+//! call first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// How long to remember the holder that the server last reported. This exceeds the default poll
-/// interval of 500 ms, so the next reply arrives before the entry expires.
+/// How long to remember the holder that the server last reported. Longer than the default poll
+/// interval (500 ms), so that the holder stays known between polls.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// At or above this latency, a task sends its acquire right after this process releases the lock,
-/// instead of waiting for the server's notification.
+/// At or above this latency, a waiting task saves a round trip: it sends its acquire right after
+/// this process's release, without waiting for a notification.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
 /// How many calls for one contended key may have an acquire task at the same time. More tasks would
@@ -36,8 +36,8 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks that wait for their turn to poll one lock. The polling task keeps its turn even if an
-/// older call arrives, because that task has a position in the server's wait queue.
+/// The tasks that wait for their turn to poll one lock. A task with an older call does not preempt
+/// the polling task, which already has a position in the server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
@@ -49,8 +49,8 @@ struct TurnQueue {
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
     is_far_away: bool,
-    /// True if this process may be about to release the lock. The polling task then pipelines its
-    /// acquire after the release, which saves a round trip.
+    /// True if this process may be about to release the lock. The polling task then sends its
+    /// acquire right after the release, to save a round trip.
     expects_release: bool,
     entry: Entry,
 }
@@ -62,8 +62,8 @@ struct TurnQueue {
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
-    /// Counts the calls that wait for a permit. This `Entry` and each call, with or without a
-    /// permit, hold one reference to the semaphore.
+    /// Counts the calls that wait for a permit. The `Arc`'s references are this `Entry`, the permit
+    /// holders and the waiting calls.
     fn waiting_calls(&self) -> u64 {
         let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
         (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
@@ -91,8 +91,8 @@ struct WaitingTask {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// It is this task's turn, so it may join the backend's wait queue. `calls_behind` tells
-    /// operators how many local calls wait behind the task.
+    /// This task may join the backend's wait queue. `calls_behind` counts the local calls that wait
+    /// behind this task.
     Queue {
         calls_behind: u64,
     },
@@ -101,23 +101,22 @@ pub(super) enum Permission {
     Wait,
 }
 
-/// A task's current or future turn to poll one lock. Dropping it passes the turn on.
+/// An acquire task's place in the queue for polling one lock. Dropping it lets the next task poll.
 pub(super) struct Turn<'a> {
     turns: &'a Turns,
     pub(super) name: String,
     priority: Priority,
 }
 
-/// Returns the name under which tasks take turns to poll `key`. The name includes the mode, so
-/// readers and writers take turns separately. If a writer had to wait for a reader's turn to end,
-/// it would be missing from the server's wait queue, and later readers could overtake it.
+/// Returns the name of the [`TurnQueue`] for `key`. Readers and writers get separate queues.
+/// Otherwise a writer behind a polling reader could not join the server's wait queue, and later
+/// readers could overtake the writer.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
 
 impl Turns {
-    /// Returns the holder of one of `keys`, if the server has reported it recently. Holders are
-    /// known only for keys that this process's tasks poll in turns.
+    /// Returns the holder of one of `keys`, if a recent poll has reported one.
     pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -133,8 +132,8 @@ impl Turns {
         })
     }
 
-    /// Picks the key with the most waiting tasks, and returns its [`Entry`] semaphore. Returns
-    /// `None` if none of `keys` has a [`TurnQueue`].
+    /// Returns the semaphore that limits the acquire tasks for the most contended of `keys`, or
+    /// `None` if no task polls any of them.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -145,8 +144,8 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
-    /// Called just before this process releases `keys`. If the server is slow, wakes the tasks that
-    /// wait for these keys, so that their acquires arrive right after the release.
+    /// Call this just before releasing `keys`. If the latency is high, it wakes the waiting tasks
+    /// early, so that their acquires arrive right after the release.
     pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
         if !keys.are_several() || mode != LockMode::Exclusive {
             return;
@@ -227,8 +226,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns true, once per release, if this process is about to release the lock and this task
-    /// is the one that polls it.
+    /// Takes the `expects_release` flag. Returns false if it is not this task's turn.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

@@ -13,8 +13,8 @@ use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a call keeps waiting after its timeout, for the reply to its final acquire request.
-/// This leaves a margin, because a call must return within 1 s of its timeout.
+/// How long a call that has timed out still waits for the reply to its last acquire request. Keep
+/// this well below 1 s: a call must return within 1 s of its timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 /// A caller's place in the wait queue. Dropping it leaves the queue, and passes on any lease that
@@ -23,8 +23,7 @@ pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
     outcome: Option<oneshot::Receiver<Outcome>>,
-    /// The caller makes its first attempt to get the lock itself, instead of leaving it to the
-    /// queue's background task.
+    /// True if the caller sends its first acquire request without the acquire task.
     pub(super) tries_itself: bool,
     /// True while this caller is counted in `WaitQueue::first_requests`.
     is_counted: bool,
@@ -53,8 +52,8 @@ impl<'a> WaitEntry<'a> {
         Ok(position)
     }
 
-    /// Ends the caller's own attempt, which found the lock held by `holder`. From now on, the
-    /// queue's background task requests the lock for the caller.
+    /// Lets the acquire task take over, after the caller's first request found the lock held by
+    /// `holder`.
     ///
     /// # Errors
     ///
@@ -112,9 +111,9 @@ impl<'a> WaitEntry<'a> {
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // The last request got no reply in time. If the server recently replied that the lock
-            // is held, assume that it is only slow, and report a conflict below. Otherwise report a
-            // backend error. The latency of the server determines what counts as recent.
+            // The last request timed out. If the server recently reported the lock as held, assume
+            // that the server is just slow, and report a conflict. Otherwise report a backend
+            // error.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 let reason =

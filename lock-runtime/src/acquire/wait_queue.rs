@@ -15,7 +15,7 @@ use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a lock is assumed to stay held after the server said so.
+/// How long to trust the server's reply that a lock is held.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
 const MIN_BATCH_LIMIT: usize = 128;
 
@@ -27,22 +27,20 @@ pub(super) struct WaitQueue {
     /// The number of semaphore callers that are making their first attempt themselves. They join
     /// `waiters` only if that attempt finds no free permit.
     first_requests: u32,
-    /// True if the lock has room for more holders even after the current batch has served all
-    /// waiters. A new caller may then skip the queue.
+    /// True if the batch in flight covers all waiters and leaves room for more holders. A new
+    /// caller may then skip the queue.
     has_room: bool,
     /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
     batch_end: Option<BootInstant>,
-    /// The maximum number of acquire requests in the next batch. The server refuses all readers
-    /// that arrived after a waiting writer. Without a limit, the task would resend the requests of
-    /// all those readers after each writer, which takes quadratic time.
+    /// The maximum size of the next batch of acquire requests. Readers behind a waiting writer are
+    /// refused, and resending all their requests after each writer would take quadratic time.
     batch_limit: Option<usize>,
-    /// How far to move the acquire task back in the server's wait queue: the latency of the last
-    /// batch's first refused request, or zero.
+    /// Added to the acquire task's arrival time, to move the task back in the server's wait queue.
+    /// It is the latency of the last batch's first refused request, or zero.
     ///
-    /// A batch of readers that arrives late can rank behind a writer and be refused. The task must
-    /// then move behind that writer too. Otherwise only the task's own requests would be granted,
-    /// and readers would get the lock one at a time.
+    /// If a writer arrived between the task and its batch of readers, the server refuses the batch.
+    /// Unless the task also moves behind that writer, readers get the lock one at a time.
     position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
@@ -52,8 +50,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// After a hand-off to the last waiter, that waiter's release waits until this guard is
-    /// dropped. This gives the acquire task time to leave the backend's wait queue.
+    /// Blocks the release of a lease that was handed off to the last waiter, until the acquire task
+    /// has left the backend's wait queue.
     awaited_release: Option<DropGuard>,
 }
 
@@ -93,9 +91,9 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own acquire request instead of queueing. A
-    /// semaphore allows at most as many of these requests in flight as it has permits. Further
-    /// requests would only be refused, and would delay the rest.
+    /// Returns true if a new caller may send its own acquire request instead of queueing. For a
+    /// semaphore, at most `permits` callers may do so at once, because the server would refuse the
+    /// rest.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -160,7 +158,7 @@ impl WaitQueue {
         };
         let was_trying = index == 0 && std::mem::take(&mut self.first_tries);
         self.waiters.remove(index);
-        // Wake the task if it must end, or if it must start serving the waiter that is now first.
+        // Wake the acquire task so that it serves the next waiter, or exits if no waiter needs it.
         self.wake_if(was_trying || !self.needs_task())
     }
 
@@ -168,8 +166,8 @@ impl WaitQueue {
     /// Returns `None` if the waiter should give up now instead.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // If the waiter's request is in flight, wait for the reply. Under high contention, most
-        // grants arrive around the waiter's timeout, and would otherwise be wasted.
+        // Keep waiting if the waiter's request is in flight. Under high contention, giving up now
+        // would waste most grants.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -178,14 +176,13 @@ impl WaitQueue {
         Some(self.wake_if(true))
     }
 
-    /// Returns true if `waiter` is in this queue, and the first waiter or the acquire task is still
-    /// requesting the lock.
+    /// Returns true if `waiter` is in this queue and a reply may still arrive for it.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
 
-    /// Returns the acquire task's next step. After [`NextStep::End`], the next waiter starts a new
-    /// task.
+    /// Returns the acquire task's next step. After [`NextStep::End`], a waiter that arrives later
+    /// starts a new task.
     pub(super) fn next_step(&mut self) -> NextStep {
         match self.first() {
             Some(first) => NextStep::Waiter(first),
@@ -197,8 +194,8 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the guard that blocks the release of a handed-off lease. Drop the guard after leaving
-    /// the backend's wait queue, or when a new waiter arrives.
+    /// Takes the `awaited_release` guard. Drop it after leaving the backend's wait queue, or when a
+    /// new waiter arrives.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -209,8 +206,8 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it is still sending its own requests, so that a slow caller does
-    /// not block the others. The removed waiter rejoins later.
+    /// Removes the first waiter if it is still acquiring without the acquire task, so that a slow
+    /// caller cannot block the others. That waiter rejoins later.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
@@ -330,7 +327,8 @@ impl WaitQueue {
         self.waiters.len() > usize::from(self.first_tries)
     }
 
-    /// Starts a task if a waiter needs one. A running task is woken only if `must_notify` is set.
+    /// Returns which acquire task to start or wake. A running task is woken only if `must_notify`
+    /// is set.
     fn wake_if(&mut self, must_notify: bool) -> Wake {
         match &self.task {
             None if self.needs_task() => Wake::NewTask(Arc::clone(self.task.insert(Arc::default()))),

@@ -1,7 +1,7 @@
 //! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
 //!
-//! One [task](super::task) per queue sends requests to the backend, and the first waiter gets each
-//! grant. When that waiter's lease ends, the lock passes to the next waiter without a request to
+//! One [task](super::task) per queue requests the lock from the backend, and gives it to the first
+//! waiter. When that waiter's lease ends, the lock passes to the next waiter without a request to
 //! the backend. This is a *hand-off*.
 //!
 //! The backend does not notice a hand-off, so the new lease keeps the claim and the deadline of the
@@ -10,7 +10,7 @@
 //! Hand-offs stop after [`HAND_OFF_PERIOD`], so that other processes get their turn. They go only
 //! to callers that were already waiting when the backend granted the lock.
 //!
-//! If a granted lock allows more holders, the task requests it for the next waiters in one batch.
+//! If a shared lock or semaphore has room, the task acquires it for the next waiters in one batch.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -154,9 +154,8 @@ impl HandOff for WaitQueues {
         // lock, a newer caller may have seen another holder's larger fencing token, and must not
         // get a smaller one.
         let was_there = |waiter: &Waiter| waiter.started.plus(HAND_OFF_PERIOD) <= until;
-        // The lock's value on the server tells operators whether the holder is a leader or has
-        // `hold_at_least`. A hand-off does not update that value, so it must be correct for the
-        // waiter too.
+        // The lock's value shows operators the holder's leader flag and `hold_at_least`. A hand-off
+        // keeps that value, so the waiter must have the same settings.
         let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -199,9 +198,9 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the lease's remaining time is enough for the waiter. A waiter without renewal
-/// would get less than its full ttl. A waiter with a different ttl could shorten the lease by
-/// renewing it.
+/// Returns true if the lease's ttl and remaining time suit `waiter`. The waiter must renew, because
+/// part of the ttl is used up. It must also use the same ttl, or its renewal could shorten the
+/// lease.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -100,8 +100,8 @@ impl Waiter {
 
     pub(crate) fn finish(&self, outcome: Outcome) {
         let sender = self.result.lock().take();
-        // If the caller was cancelled, `send` returns the outcome. Dropping it releases any lease
-        // in it, or hands the lease off to the next waiter.
+        // If the caller was cancelled, `send` fails. Dropping its error releases or hands off the
+        // undelivered lease.
         drop(sender.map(|sender| sender.send(outcome)));
     }
 

@@ -23,10 +23,10 @@ pub(crate) trait Admin: Send + Sync {
 
     /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free.
     ///
-    /// `by` names the operator, and is what [`released_by`](Self::released_by) reports later.
+    /// `by` is the operator's name, which [`released_by`](Self::released_by) reports later.
     ///
-    /// If `only` is set, the lock is released only if that owner token holds it. Otherwise the
-    /// result is false.
+    /// If `only` is set and that owner token does not hold the lock, does nothing and returns
+    /// false.
     fn force_release<'a>(
         &'a self,
         name: &'a str,

@@ -13,8 +13,8 @@ use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
-/// No request is dropped while the backlog is shorter than this. With a short backlog, even an old
-/// request may get its reply in time.
+/// Stale requests are dropped only if the backlog is at least this long. Under lighter load, they
+/// may still get a reply in time.
 const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]

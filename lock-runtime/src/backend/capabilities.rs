@@ -27,9 +27,9 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
-    /// True if a lease can have only one key, because the keys have unrelated fencing tokens.
+    /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
     pub(crate) has_single_keys_only: bool,
-    /// The maximum number of keys in one call, if there is one.
+    /// The maximum number of keys in one call. `None` means no limit.
     pub(crate) max_keys: Option<usize>,
     /// Just before it sends a release, the backend wakes the next waiter of this process. That
     /// waiter's acquire then reaches the server in the same batch as the release.

@@ -63,12 +63,12 @@ pub(crate) struct OwnerToken {
     pub(crate) owner: Arc<str>,
     /// The function that wants the lock.
     pub(crate) function: &'static str,
-    /// A suffix for `function` in the stored value, such as ` [leader ttl_ms=30000]`. It is set if
-    /// the call is a leader or has `hold_at_least`.
+    /// A suffix for `function` in the stored value, such as ` [leader ttl_ms=30000]`. Set for
+    /// leader election and `hold_at_least`.
     pub(crate) long_hold: Option<Arc<str>>,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
-    /// The mode is part of the stored text, so that the Redis scripts can read it.
+    /// Stored in the lock's value, so that the Redis scripts can read it.
     pub(crate) mode: LockMode,
 }
 

@@ -23,9 +23,8 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise returns a function
-    /// that releases a lock that `request` may have acquired. The release always reaches the server
-    /// after `request`.
+    /// Cancels an acquire. Returns a function that releases whatever `request` acquired, or `None`
+    /// if `request` was never sent. The release never overtakes `request`.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -35,7 +34,7 @@ pub(super) enum InFlight<R> {
     /// A position in the server's wait queue.
     Position,
     Request(R),
-    /// An unanswered request that may still reach the server, even after a release.
+    /// An unanswered acquire request. A release may overtake it on the way to the server.
     Lost,
 }
 

@@ -10,7 +10,6 @@ use crate::key::Key;
 
 pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
-/// A failed backend operation.
 #[derive(Debug)]
 pub(crate) struct BackendError {
     pub(crate) kind: BackendErrorKind,
@@ -54,7 +53,7 @@ impl BackendError {
         }
     }
 
-    /// Copies the error for another caller, without the source, which cannot be cloned.
+    /// Clones the error without its `source` field, which is not `Clone`.
     pub(crate) fn without_source(&self) -> Self {
         Self::new(self.kind, self.applied, self.reason.clone())
     }
@@ -93,7 +92,7 @@ pub(crate) enum BackendErrorKind {
     Unconfirmed,
     /// A configuration problem on either side, such as a wrong password or a missing permission.
     Permanent,
-    /// The lock's Redis key holds a value whose Redis type is not that of a lock.
+    /// The lock's Redis key holds another data type, such as a list.
     WrongType,
     /// A `LockStore` lacks the optional method for this operation.
     Unsupported,
@@ -109,14 +108,13 @@ impl BackendErrorKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Applied {
     No,
-    /// The request was not sent, because no connection with spare capacity became available in
-    /// time.
+    /// The request timed out while waiting for a connection with spare capacity.
     NotSent,
     Unknown,
 }
 
-/// Formats `error` for appending to a `reason`. An OS error is put in parentheses, so that
-/// [`LockError::backend`] can remove it from the message and show it only as the error's source.
+/// Formats `error` as a suffix for an error message. An OS error goes in parentheses, so that
+/// [`LockError::backend`] can strip it and keep it only as the source.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),

@@ -67,8 +67,8 @@ pub(crate) enum Acquired {
     /// The claim holds the lock. `free_permits` is the number of semaphore permits still available,
     /// or 0 for other locks.
     Granted { fences: Fences, free_permits: u32 },
-    /// Another claim holds the lock. The field is `None` if the backend did not say which claim.
-    /// The caller must use a new claim for its next request.
+    /// Another claim holds the lock (`None` if the holder is unknown). The caller must use a new
+    /// claim for its next request.
     Busy(Option<StoredLock>),
     /// Another claim holds the lock, and this claim is in the backend's wait queue. The caller must
     /// use the same claim for its next request.
@@ -145,14 +145,13 @@ pub(crate) struct QueueRequest {
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock. Shown to operators.
     pub(crate) calls: u64,
-    /// The lock's initial ttl if the holder's release passes the lock directly to this claim. It is
-    /// short, so that the lock is soon free again if this process has died while waiting. Zero
-    /// means that a release only notifies this process, which must then request the lock itself.
+    /// The initial ttl when a release grants the lock directly to this claim. It is short, because
+    /// the waiting process may have died. Zero disables direct grants: a release only notifies the
+    /// waiter.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// The latency of the last request. The server reserves a released lock longer for a slow
-    /// client.
+    /// The latency of the last request. A slow client gets more time to take a released lock.
     pub(crate) latency: Duration,
 }
 
@@ -197,8 +196,8 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
 ///
 /// Every operation can be polled on any executor.
 pub(crate) trait Backend: Send + Sync + 'static {
-    /// Returns the optional features that this backend supports, such as a job store for
-    /// `namespace`. The manager calls this method once.
+    /// Returns the optional features that this backend supports. The manager calls this once, with
+    /// its namespace.
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities;
 
     /// Connects, and checks that the server can store locks. If the URL causes the failure, the
@@ -225,10 +224,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         in_order(claim.parts().into_owned())
     }
 
-    /// Makes future fencing tokens of the lock `name` larger than `fence`. A call that acquires
-    /// several locks in separate requests uses the largest of their tokens, so the counters of the
-    /// other locks must catch up. A backend whose locks all share one counter need not implement
-    /// this.
+    /// Makes future fencing tokens of the lock `name` larger than `fence`. A multi-lock call uses
+    /// the largest token of its locks, so the other locks' counters must catch up. Not needed if
+    /// all locks share one counter.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }

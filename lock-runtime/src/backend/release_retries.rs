@@ -22,12 +22,11 @@ use crate::mutex::Mutex;
 /// be slow.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long to keep resending a release after the server has confirmed it. An acquire that was
-/// delayed in the network could arrive after the release and take the lock again. This period
-/// outlasts the 5 s for which TCP retransmits that acquire (`TCP_USER_TIMEOUT`).
+/// How long to keep resending a confirmed release, in case a delayed acquire arrives later and
+/// takes the lock again. Must exceed the 5 s for which TCP retransmits (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
-/// How long to keep retrying a release on a hung server, which may still run the acquire when it
-/// resumes.
+/// How long to retry a release while the server hangs. The server may still run a pending acquire
+/// when it resumes.
 const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
@@ -65,13 +64,12 @@ enum Try {
     Retry,
 }
 
-/// Whether an acquire that got no reply may still reach the server after its claim was released,
-/// and so take the lock again.
+/// Whether an unanswered acquire may reach the server after the release, and take the lock again.
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// A release was sent behind the acquire, and this is its pending reply. The acquire can arrive
-    /// late only if this release fails.
+    /// The pending reply to a release that was sent after the acquire. The acquire can arrive late
+    /// only if this release fails.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -124,9 +122,9 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases a lock, with brief retries while the caller waits. On failure, returns the error
-    /// and the remaining hold time. To keep retrying in the background, pass both to
-    /// [`release_later`](Self::release_later).
+    /// Releases a lock, and retries briefly on errors. On failure, returns the error and what is
+    /// left of `after`. Pass both to [`release_later`](Self::release_later) to keep retrying in the
+    /// background.
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -181,11 +179,10 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release in the background until the server replies or `ttl` elapses. A hanging
-    /// server gets more time.
+    /// Retries a release in the background until the server replies or `ttl` elapses.
     ///
-    /// After the reply, resends the release for `resend_for`, in case a delayed acquire takes the
-    /// lock again.
+    /// If a delayed acquire may still take the lock, pass a non-zero `resend_for`. The release is
+    /// then resent for that long after the reply, and timeouts extend the deadline.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -210,15 +207,15 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Read the shutdown signal before sending. If the signal arrives during this send,
-                // the loop then runs once more.
+                // Check for shutdown before sending, so that a shutdown during this send still gets
+                // one last retry.
                 let is_last = retries.0.last_call.is_cancelled();
                 let sent = clock.now();
                 let reply = send(after.later(sent.since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
-                // Stop retrying on `WrongType` too: the Redis key has another data type, so it
-                // contains no lock to release.
+                // `WrongType` counts as a confirmed release, because a Redis key of another type
+                // holds no lock.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(resend_for));

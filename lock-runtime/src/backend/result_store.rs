@@ -23,8 +23,8 @@ pub(crate) trait ResultStore: Send + Sync {
     /// Returns the cached result for the lock `name`.
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
 
-    /// Like [`load`](Self::load), but the request has priority when the backend is overloaded. A
-    /// call uses this after its acquire, so that the work of that acquire is not wasted.
+    /// Like [`load`](Self::load), but has priority under overload, so that a call that already
+    /// holds the lock can finish.
     fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.load(name, timeout)
     }

@@ -24,7 +24,7 @@ pub(crate) struct BackendSettings {
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
     /// Whether to leave a contended Redis lock free occasionally, so that polling clients of other
-    /// libraries can acquire it. `None` means true if the namespace is empty, and false otherwise.
+    /// libraries can acquire it. By default, this is on only if the namespace is empty.
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a separate connection on each of the application's tokio runtimes
     /// that acquires locks.

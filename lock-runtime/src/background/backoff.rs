@@ -13,9 +13,8 @@ fn doubled(delay: Duration, longest: Duration) -> Duration {
     delay.saturating_mul(2).min(longest)
 }
 
-/// Retry delays that are random, so that clients do not retry at the same moment. Each delay is
-/// between `shortest` and `bound`. `bound` starts at `shortest` and doubles after each delay, up to
-/// `longest`.
+/// Exponential backoff with jitter, so that clients do not retry at the same moment. Each delay is
+/// random, between `shortest` and `bound`. `bound` doubles after each delay, up to `longest`.
 pub(crate) struct JitteredBackoff {
     shortest: Duration,
     bound: Duration,

@@ -146,8 +146,8 @@ fn real_now() -> BootInstant {
     BootInstant(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// Reads `Instant` as a fallback. On Windows, it keeps running during a suspend. On FreeBSD it
-/// stops, but that system has no better clock.
+/// Falls back to `Instant`. `Instant` counts suspended time on Windows, but not on FreeBSD, which
+/// has no better clock.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn real_now() -> BootInstant {
     // Start at one day instead of zero, so that moments before the first reading can be represented

@@ -7,9 +7,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::background::runtime::RuntimeRef;
 
-/// The interval between extra attempts, which is also the timeout of each.
+/// [`hedged`] starts an extra connection attempt this often. Each extra attempt has this timeout.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// The minimum interval, in round trips to the server. Connecting and logging in take up to eight.
+/// The minimum interval between extra attempts, in round trips. One attempt takes up to eight round
+/// trips.
 const ROUND_TRIPS: u32 = 9;
 
 /// Calls `connect`. While the circuit breaker is probing, also makes extra attempts in parallel,

@@ -39,8 +39,8 @@ impl Latency {
         timeout.max(self.get() * 2)
     }
 
-    /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the
-    /// request's remaining time, part of which is kept for a reconnect and a retry.
+    /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the time
+    /// until the request's deadline.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
         let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
         // Give a slow server longer, but keep half of `left` for the retry.

@@ -21,9 +21,8 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Every lock call clones the `Arc` around this struct, which writes to its reference count. The
-// alignment puts the fields on a different cache line, so that those writes do not slow down
-// threads that read the fields.
+// Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
+// false sharing between that count and the fields.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -102,8 +101,7 @@ impl BackgroundRuntime {
                 waker = Some(context.waker().clone());
                 alarm.set(limit, context.waker());
             }
-            // Check only after setting the alarm, so that a concurrent `stop` either wakes this
-            // task or is seen here.
+            // Set the alarm before checking `is_stopped`, or a concurrent `stop` could be missed.
             if self.clock.now() >= limit || self.is_stopped() {
                 return Poll::Ready(Err(Elapsed));
             }
@@ -251,8 +249,7 @@ impl Deadline {
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// Sets the runtime on the first call, and ignores later calls. Outside of tests, a manager has
-    /// only one background runtime.
+    /// Sets the runtime. Later calls are ignored.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }

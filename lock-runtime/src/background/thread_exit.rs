@@ -1,8 +1,7 @@
 //! Makes an exiting thread wait for the releases that it left to the background thread.
 //!
-//! Without this, an application whose `main` returns right after dropping a guard would leave its
-//! lock held, because the background thread dies with the process. The main thread therefore waits
-//! for the releases of all threads.
+//! The background thread dies with the process, so a guard dropped at the end of `main` could leave
+//! its lock held. To prevent that, the main thread waits for the releases of all threads.
 //!
 //! The wait happens in a thread-local destructor, because the standard library runs nothing else
 //! after `main` returns or `std::process::exit` is called. With musl and on Android, the main
@@ -12,7 +11,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The longest wait at thread exit. A release normally ends within this time.
+/// How long an exiting thread waits for unfinished releases, at most.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -22,7 +21,7 @@ thread_local! {
     static THIS_THREAD: UnfinishedReleases = UnfinishedReleases::of_this_thread();
 }
 
-/// Counts unfinished releases: each holds a weak reference to this `Arc`.
+/// Counts unfinished releases by the weak count of this `Arc`.
 struct UnfinishedReleases(Arc<()>);
 
 /// A release counts as unfinished until this guard is dropped.

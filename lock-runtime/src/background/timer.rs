@@ -10,10 +10,9 @@ use tokio::sync::Notify;
 use crate::background::clock::BootInstant;
 use crate::mutex::Mutex;
 
-/// When a timer becomes empty, it frees its memory if it has room for more entries than this.
+/// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;
-/// The maximum length of [`TimerState::unsorted`]. Its entries are sorted by due time when it is
-/// full, or when the driver task wakes.
+/// The maximum length of [`TimerState::unsorted`]. A full list is sorted into `times`.
 const MAX_UNSORTED: usize = 1_024;
 
 /// A set of values, each with a time at which it is due. A value is a lease or the waker of a task.
@@ -33,11 +32,11 @@ struct TimerState<T> {
     /// load, most entries are removed again almost immediately.
     unsorted: Vec<TimerKey>,
     last_id: u64,
-    /// When the driver task wakes next. Removing an entry never changes this, so short-lived
-    /// entries cause no extra wake-ups.
+    /// When the driver task wakes next. Not updated when an entry is removed, to avoid extra
+    /// wake-ups.
     next_wake: BootInstant,
-    /// True while the driver task, which sleeps until the next entry is due, is running. It becomes
-    /// false if the task's runtime shuts down.
+    /// True while the driver task is running. That task sleeps until the next entry is due, and
+    /// ends if its runtime shuts down.
     has_driver: bool,
 }
 
@@ -165,8 +164,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Sets and returns the driver task's next wake-up: the earliest due time. A pending wake-up is
-    /// never postponed.
+    /// Schedules the driver task's wake-up for the earliest due time, and returns it. Keeps a
+    /// pending wake-up that is earlier.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state.lock();
         state.sort();

@@ -37,8 +37,7 @@ enum CallPhase<R> {
     /// The generated code is still setting the key, the manager and the options.
     NotStarted {
         key: Template,
-        /// If this is `None`, the call uses the installed manager. A trait object compiles faster
-        /// than `LockManager`.
+        /// `None` means [`LockManager::current`]. The type is erased to save compile time.
         manager: Option<Arc<dyn AnyManager>>,
         rare: Option<Box<RareParts>>,
     },
@@ -55,11 +54,11 @@ enum CallPhase<R> {
 struct RareParts {
     /// The options, including the values computed at run time.
     options: CallOptions,
-    /// The earlier keys of a multi-key call. Its last key is the `key` of `CallPhase::NotStarted`.
+    /// All keys of a multi-key call except the last, which is in `CallPhase::NotStarted`.
     keys: Vec<Key>,
 }
 
-/// Creates a call of a function that returns `R` and has `on_conflict = "fail"` or `"retry"`.
+/// Creates the `Call` for a function with `on_conflict = "fail"` or `"retry"`.
 #[must_use]
 pub const fn call<R: Lockable>(options: &'static CallOptions) -> Call<R> {
     Call::new(options, returns())
@@ -117,8 +116,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends `text` and then the percent-encoded `value` to the key. One method does both, so
-    /// that a typical template such as `"order:<id>"` expands to a single method call.
+    /// Appends `text` and the percent-encoded `value` to the key, so that a template such as
+    /// `"order:<id>"` expands to one method call.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -154,7 +153,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets the manager. Without this, the call uses the installed manager.
+    /// Sets the manager. The default is [`LockManager::current`].
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if let CallPhase::NotStarted { manager: chosen, .. } = &mut self.phase {
             let LockManager(inner) = manager.manager().clone();
@@ -205,8 +204,8 @@ impl<R> Call<R> {
         self.poll_release(context)
     }
 
-    /// Releases the lock after the body was dropped. If the call must wait for the release, this
-    /// moves the return value from `output` to `CallPhase::Releasing`, and leaves `output` pending.
+    /// Releases the lock after the body was dropped. If the release must be awaited, moves the
+    /// return value into `CallPhase::Releasing` and sets `output` to `Pending`.
     fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
         let lost = match end {
             BodyEnd::Lost(reason) => self.lost(reason),
@@ -414,7 +413,7 @@ impl<R> Call<R> {
     }
 }
 
-/// Returns the key and the call's manager, falling back to the installed manager.
+/// Returns the key and the call's manager, falling back to [`LockManager::current`].
 fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
     let key = key.key();
     match manager.map(AnyManager::manager).or_else(LockManager::current) {
@@ -437,7 +436,7 @@ fn no_key() -> LockError {
 /// The generated code builds this with a struct literal, because a generic constructor would be
 /// compiled again for each annotated function.
 pub struct Complete<'a, R, F> {
-    /// The generated code must declare the call before the body, so that the body is dropped first.
+    /// The generated code must declare `call` before `body`, so that `body` is dropped first.
     pub call: &'a mut Call<R>,
     /// The function's body. It is set to `None` to drop it before the lock is released.
     pub body: Pin<&'a mut Option<F>>,

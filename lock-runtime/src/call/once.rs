@@ -1,5 +1,4 @@
-//! Support for the option `once`: cacheable return types, and a call that returns a cached result
-//! instead of running again.
+//! The `once` option: returns a cached result instead of running the body again.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -69,8 +68,8 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
 pub struct Once {
     /// How long a result is cached.
     pub ttl: Duration,
-    /// Identifies the annotated function, including a method's `Self` type. It is the `type_name`
-    /// of a helper that the macro declares inside the function.
+    /// The `type_name` of a helper declared inside the annotated function. It includes the
+    /// function's path and a method's `Self` type.
     pub inner_item: &'static str,
     /// The paths that the function had before it was renamed or moved.
     pub formerly: &'static [&'static str],

@@ -109,8 +109,8 @@ pub trait Fallible: Sized {
     type Value;
     /// The `E` of `Result<T, E>`.
     type Error;
-    /// Returns `by` unchanged, but typed as a function that returns `Self`. Generic code needs
-    /// this, because it cannot prove that `Self` is `Result<Self::Value, Self::Error>`.
+    /// Returns the function `by` unchanged, with `Self` as its return type. Generic code cannot
+    /// prove that `Self` is `Result<Self::Value, Self::Error>`.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// Returns `Ok(value)`.
     fn success(value: Self::Value) -> Self;
@@ -166,9 +166,8 @@ pub fn failed<T, E>(error: E) -> Result<T, E> {
 
 /// The functions that create the return value of an annotated function whose body did not run.
 ///
-/// The macro creates this struct in only one place, and gives that code the source span of the
-/// return type. So if that type cannot carry a `LockError`, the compiler reports a single error,
-/// which points to the type.
+/// The macro builds this struct only once per function, so that an unsuitable return type causes
+/// only one compile error.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
     /// Creates the output of a skipped call. `None` unless `on_conflict = "skip"`.

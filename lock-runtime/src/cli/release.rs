@@ -22,8 +22,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) ->
     };
     let own_key = held.holder.key().as_str();
     if yes && own_key != key {
-        // The match depends on a guess: that `shop:1` means the key `1` in the namespace `shop:`.
-        // With `--yes`, no prompt lets the operator check that guess.
+        // We guessed that a key like `shop:1` means `1` in the namespace `shop:`. With `--yes`, the
+        // operator cannot confirm that guess.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {own_key:?}`",
             held.namespace

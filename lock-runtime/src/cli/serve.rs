@@ -55,8 +55,8 @@ struct Site {
     /// Turns each holder's owner token into an id, so that the page can refer to a holder without
     /// seeing its token.
     hasher: RandomState,
-    /// Counts the release and retry requests from the page. `refresh` uses it to detect a change
-    /// during its read.
+    /// Counts the page's release and retry requests, so that `refresh` can tell whether the data
+    /// that it just read is stale.
     changes: AtomicU64,
     /// A task holds this mutex while it reads the page's data from the backend, so that one read
     /// serves all browsers.

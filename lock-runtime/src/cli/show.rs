@@ -336,8 +336,8 @@ fn system_time(unix_ms: u64) -> SystemTime {
         .unwrap_or(UNIX_EPOCH)
 }
 
-/// Writes the object `fields` with one more field, whose value `raw` is already JSON. Parsing `raw`
-/// into a [`Value`] would round large integers.
+/// Serializes `fields` plus the field `name`, whose value `raw` is already JSON. Parsing `raw` into
+/// a [`Value`] would round large integers.
 fn with_raw_field(fields: &Value, name: &str, raw: &str) -> String {
     let fields = fields.as_object().into_iter().flatten();
     let fields = fields.map(|(name, value)| (name.as_str(), value.to_string()));

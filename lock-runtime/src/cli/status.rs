@@ -41,9 +41,9 @@ impl Status {
                 // With several holders, `remaining` may belong to another holder, so ignore it.
                 !left.is_zero()
             } else {
-                // Only `hold_at_least` extends a lease beyond one ttl. In the last ttl of that
-                // period, `remaining` does not show whether the call has finished. Assume that it
-                // has, unless the holder is a leader.
+                // More than one ttl remains only if `hold_at_least` extended the lease. Near the
+                // end of `hold_at_least`, a finished call looks like a running one. Assume that
+                // only a leader is still running.
                 remaining > ttl || (!left.is_zero() && left <= ttl && !is_leader)
             };
             if is_kept {

@@ -60,8 +60,7 @@ impl TargetArgs {
         let manager = LockManager::builder()
             .url(&url)
             .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            // If the operator force-releases a lock, its former holder logs this label to show who
-            // did it.
+            // After a force-release, the former holder logs this label to identify the operator.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
         let server = server_name::of(&url, variable);
@@ -119,9 +118,8 @@ impl Target {
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
     ///
-    /// Visiting starts after `FIRST_KEYS` keys, with the namespaces found so far. Namespaces found
-    /// later get a second scan. So if `a:` is found early and `a:b:` late, the locks of `a:b:` are
-    /// reported under `a:`.
+    /// If the namespace `a:` appears in the first `FIRST_KEYS` keys and `a:b:` only later, the
+    /// locks of `a:b:` are reported under `a:`.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -225,8 +223,8 @@ pub(super) struct Candidate {
     pub(super) locks: LockManager,
     pub(super) namespace: String,
     pub(super) key: Key,
-    /// False for the default namespace if it is tried only as a guess. Errors are then ignored,
-    /// because the database user may lack access to that namespace.
+    /// False if this is the default namespace and the scan did not find it. Errors are then
+    /// ignored, because the database user may lack access to it.
     pub(super) is_used: bool,
 }
 
@@ -268,8 +266,8 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Returns `found` plus the default namespace. A scan finds namespaces by their fencing tokens, so
-/// it misses the default one if only other lock libraries use it.
+/// Returns `found` plus the default namespace. A scan can miss the default namespace: it looks for
+/// fencing tokens, which other lock libraries do not write.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()

@@ -141,8 +141,8 @@ impl ManagerContext {
         is_due
     }
 
-    /// Returns true if a warning should be logged that the open transaction `tie` is blocking a
-    /// lock call. The warnings are rate-limited.
+    /// Returns true if the rate limit allows a warning that the transaction `tie` blocks a lock
+    /// call.
     pub(crate) fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
         let token = token_of(&tie.value);
         let mut logged = self.logged_ties.lock();

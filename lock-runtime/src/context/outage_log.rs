@@ -57,8 +57,8 @@ impl Outage {
 }
 
 impl ManagerContext {
-    /// Records a failure, and logs the outage with rate limiting. If the operation will be retried,
-    /// create its [`FailureGuard`] first, or another reply could end the outage.
+    /// Logs a failure, with rate limiting. If the operation will be retried, create its
+    /// [`FailureGuard`] first. Otherwise any reply would be logged as a recovery.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);
@@ -122,8 +122,8 @@ impl ManagerContext {
     }
 }
 
-/// Counts one operation as failing until it is dropped. An outage does not end while any of these
-/// guards exists.
+/// A guard that marks one operation as failing. An outage does not end until all guards are
+/// dropped.
 pub(crate) struct FailureGuard {
     context: Arc<ManagerContext>,
     operation: FailingOperation,

@@ -32,10 +32,10 @@ struct Found {
     read: Read,
 }
 
-/// A logical timestamp for the start of a cache read: the number of subscriptions so far.
+/// The logical time at which a cache read began, counted in subscriptions.
 ///
-/// A call ignores reads that began before it subscribed, because `forget` may have deleted their
-/// result since.
+/// A waiter ignores reads that began before it subscribed. They may return a result that `forget`
+/// has already deleted.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -66,7 +66,7 @@ impl ResultWaiters {
         self.state.lock().by_name.contains_key(name)
     }
 
-    /// Returns the logical time to pass to `publish`. Call it before reading a cached result.
+    /// Call this before reading a cached result, and pass the returned timestamp to `publish`.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state.lock().subscriptions)
     }

@@ -220,7 +220,7 @@ impl Campaign {
         self.step_down()
     }
 
-    /// Removes the handle before it releases the lock, so that `is_leader` is false before another
+    /// Gives up leadership. Clears `handle` first, so that `is_leader` is false before another
     /// replica can take over.
     fn step_down(&self) -> Option<PendingRelease> {
         let mut handle = self.handle.lock().take()?;
@@ -239,8 +239,8 @@ impl Campaign {
         self.changed.notify_waiters();
     }
 
-    /// Campaigns until a resignation or a shutdown. A shutdown leaves the handle in place, so the
-    /// lock stays held during the grace period.
+    /// Campaigns until a resignation or a shutdown. A leader keeps its lock during the shutdown's
+    /// grace period.
     async fn run(self: Arc<Self>, mut candidate: Candidate, options: CallOptions) {
         let campaigning = async {
             loop {

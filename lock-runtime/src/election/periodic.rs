@@ -69,7 +69,7 @@ impl LockRequest {
     ///   the next tick is due. Failures are logged as warnings.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
-    /// - A shutdown starts no new run, and gives the current run its grace period.
+    /// - During a shutdown, no new run starts. The current run has the grace period to finish.
     ///
     /// The lock of a crashed replica stays held for up to one ttl. If no tick may be skipped,
     /// choose a period of at least three times the ttl, so that another replica has time to retry.
@@ -104,8 +104,8 @@ impl LockRequest {
                 None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
                 Some(next) => next?,
             };
-            // Declare `handle` before `body`. If this future is dropped, the job is then cancelled
-            // before the lock is released.
+            // Declare `handle` before `body`, so that dropping this future cancels the job before
+            // releasing the lock.
             let mut handle = Some(handle);
             // Store the job's result outside `body`. `run_while_held` discards the body's output if
             // the lease has just expired, but a successful run must still be recorded.
@@ -113,7 +113,7 @@ impl LockRequest {
             let lost = {
                 let body = pin!(async {
                     let time = UNIX_EPOCH + Duration::from_millis(tick.ms);
-                    // With `#`, anyhow and eyre also print the causes.
+                    // `{error:#}` makes anyhow and eyre include the error's causes.
                     let attempt = async { job(time).await.map_err(|error| format!("{error:#}")) };
                     let caught = AssertUnwindSafe(attempt).catch_unwind().await;
                     outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
@@ -259,8 +259,8 @@ impl Schedule {
         Ok(Next::Run(*self.tick.insert(Tick { ms, noticed, ends })))
     }
 
-    /// Records the success, and then releases the lock. Retries until a shutdown, so that this
-    /// replica never repeats a run that has succeeded.
+    /// Records the successful run and releases the lock. Retries the write until shutdown, so that
+    /// this replica never repeats the run.
     async fn record(&mut self, tick: Tick, mut handle: Option<LeaseHandle>) {
         let context = Arc::clone(self.candidate.context());
         let ttl = self.options.ttl.unwrap_or(context.default_ttl);
@@ -302,8 +302,8 @@ impl Schedule {
     async fn back_off(&mut self, tick: Tick, handle: Option<LeaseHandle>, lost: Option<LostReason>, error: &str) {
         let (context, background) = (self.candidate.context(), &self.candidate.background);
         let (now, poll_interval) = (self.now(), self.poll_interval());
-        // Wait half as long as this tick has been due so far. The delays then grow exponentially
-        // and are about the same on all replicas, without a shared count of attempts.
+        // Wait for half the time since the tick became due. This gives all replicas about the same
+        // exponential backoff, without a shared attempt counter.
         let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
         telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
         // Cap the delay, so that the retry has time to run before the next tick.

@@ -29,13 +29,13 @@ pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 /// round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
-/// [`read_back`] for the user's type. [`encode`] calls it to check the round trip.
+/// [`read_back`], instantiated for the user's type. [`encode`] calls it to check the round trip.
 pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
 
-/// Encodes `value` as JSON if it round-trips unchanged, and otherwise as RON.
+/// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(&value)? {
@@ -50,11 +50,9 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // The JSON round trip failed or changed the value, so try RON too. Some types change in every
-    // format, such as those with `skip_deserializing`, so a changed value is accepted with two
-    // exceptions:
-    // - The whole value was read back as null.
-    // - A part that JSON writes as `null`, such as `Some(None)` or NaN, was lost.
+    // JSON failed or changed the value, so try RON too. Some types change in every format
+    // (`skip_deserializing`), so accept a changed value, unless it became null or lost a null-like
+    // part such as `Some(None)` or NaN.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),

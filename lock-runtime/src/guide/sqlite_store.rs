@@ -28,8 +28,8 @@ impl SqliteStore {
     /// Opens the database, and creates the table if it is missing.
     pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
         let connection = Connection::open(path)?;
-        // Retry often. SQLite's default handler sleeps up to 100 ms, so a busy process could starve
-        // this one.
+        // Retry often. SQLite's default handler sleeps up to 100 ms, so other processes could
+        // starve this one.
         connection.busy_handler(Some(|attempts| {
             std::thread::sleep(Duration::from_micros(500));
             attempts < 8_000

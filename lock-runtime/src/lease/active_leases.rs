@@ -61,9 +61,8 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // If the backend may have lost data since the grant, renew now to see whether the lock
-        // still exists. Check after the insert: from then on, `renew_all` covers this lease if data
-        // is lost.
+        // Renew now if the backend may have lost the lock since the grant. Check after the insert,
+        // or both this check and `renew_all` could miss a data loss.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);
@@ -79,7 +78,6 @@ impl ActiveLeases {
         }
     }
 
-    /// Returns the fencing token of the lease with this owner token.
     pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
         let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence);
         self.timer.inner.find_map(fence)
@@ -102,8 +100,7 @@ impl ActiveLeases {
         }
         self.timer.remove(lease);
         let lost = lease.loss();
-        // If the backend may have lost its data, the lock may be gone. Pass that to `hand_off` as a
-        // loss, so that no waiter receives this lease.
+        // Do not hand off a lease that the backend may have lost along with its data.
         let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
         let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
             storing

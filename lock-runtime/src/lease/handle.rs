@@ -63,9 +63,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant to a call that began at `started`, and starts renewing it. If
-    /// the manager is shutting down and no longer accepts the caller, releases the lease and
-    /// returns `None`.
+    /// Creates the lease for `grant`, and starts renewing it. If a shutdown rejects the call,
+    /// releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
@@ -79,8 +78,8 @@ impl LeaseHandle {
         let lease = Arc::new(LeaseInner::new(grant, options.lease, context, clock, telemetry));
         let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
-        // A shutdown ends only the leases that `watch` has registered. If it began before the line
-        // above, it may have missed this lease, so end the lease here.
+        // A shutdown that began before the `watch` call may have missed this lease, so end the
+        // lease here.
         if lease.context.is_closed_to(options.caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;

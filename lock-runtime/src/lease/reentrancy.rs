@@ -60,8 +60,8 @@ pub fn current() -> Option<Lease> {
 /// Calls `poll` with the lease of `handle` visible to [`current`] and to nested locked calls. The
 /// handle is moved into `HELD_LEASES` for that time, and moved back afterwards.
 pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
-    /// A guard that moves the handle back even if `poll` panics. The call needs the handle so that
-    /// it can release the lock after the body is dropped.
+    /// Moves the handle back even if `poll` panics, so that the lock is released only after the
+    /// body is dropped.
     struct LeaveBody<'a>(&'a mut Option<LeaseHandle>);
 
     impl Drop for LeaveBody<'_> {

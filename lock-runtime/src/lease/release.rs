@@ -40,8 +40,8 @@ impl PendingRelease {
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
-            // Opt out of tokio's cooperative budget. An executor nested in a tokio task never
-            // refills the budget, so the release could stay pending forever.
+            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
+            // budget is never refilled, so the release could hang.
             Self::Running(release) => unconstrained(release).await,
         }
     }
@@ -143,9 +143,8 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // Renew the lock so that it does not expire during the retries. This can succeed
-            // although storing failed: a server that is out of memory still accepts renewals.
-            // Ignore the reply, because the next attempt detects a lost lock.
+            // Keep the lock from expiring during the retries. Even a server that is out of memory
+            // accepts renewals. Ignore the reply: the next attempt detects a lost lock.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -153,8 +152,8 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to release. A leader or a long-held lock probably has waiters, so this sets
-/// `is_contended`. The Redis backend then skips its fast path, which fails if anyone waits.
+/// Returns the claim to release. Sets `is_contended` for a leader or a long hold, because Redis's
+/// fast release would probably find waiters and fail.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
@@ -244,8 +243,8 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     if lease.options.hold_at_least.is_none() {
         return;
     }
-    // If a result is being cached, wait for that first, or the lock could be free before the result
-    // is stored.
+    // Wait until the result is cached. Otherwise the lock could be free before the result is
+    // stored.
     #[cfg(feature = "once")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
         let (released, token) = (pending.released.clone(), lease.context.releases.token());

@@ -88,8 +88,8 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = renewals.backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // Batch together only leases whose timeouts are within a factor of two, because a batch
-        // uses the shortest timeout of its leases.
+        // A batch uses the shortest timeout of its leases, so only group leases whose timeouts are
+        // within a factor of two.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -97,8 +97,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // The lease is normally rescheduled when its batch ends. If it may expire before that,
-            // reschedule it now, so that this loop wakes in time to report the loss.
+            // The lease is normally rescheduled when its renewal returns. If the lease may expire
+            // sooner, reschedule it now, so that the loss is reported on time.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -207,9 +207,8 @@ fn apply_replies(
     }
 }
 
-/// Repeats the release of each lease that was released while its renewal was in flight. With
-/// `hold_at_least`, a released lock stays on the server for a while, and the renewal may have
-/// extended that time.
+/// Releases a lease again if a renewal raced with its release. The renewal may have extended the
+/// lock beyond `hold_at_least`.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {

@@ -17,8 +17,8 @@ pub(crate) enum LossWatch {
     New,
     /// The task's waker is registered with the lease.
     Registered,
-    /// A re-entrant call waits for the loss with this future, because the lease stores only the
-    /// outermost call's waker. The box keeps the futures of annotated functions small.
+    /// A re-entrant call waits on this future, because the lease stores only the outermost call's
+    /// waker. Boxed to keep the call's future small.
     Waiting(BoxFuture<'static, ()>),
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn poll<T>(
     };
     let lease = handle.inner();
     match output {
-        // The body may have blocked its thread past the deadline, so `finish` checks the lease
-        // again.
+        // `finish` checks the lease again, because it may have expired while the body blocked its
+        // thread.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
                 // Remove this task's waker from the lease. User code may keep a clone of the

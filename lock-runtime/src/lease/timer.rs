@@ -42,8 +42,8 @@ impl LeaseTimer {
 
     /// Schedules an immediate renewal of every lease, because the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
-        // Store the time before listing the leases. A lease that is inserted too late for the list
-        // is then caught by `may_be_lost`.
+        // Store the time first, so that `may_be_lost` catches any lease that is inserted after
+        // `values()` returns.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);
         let leases = self.inner.values();
         for lease in &leases {

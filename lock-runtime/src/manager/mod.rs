@@ -54,7 +54,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
-/// | a server | one for commands, one for each tokio runtime that makes more than one call, one for notifications if calls wait |
+/// | a Redis server | one for commands, one for each tokio runtime that sends five or more requests, one for notifications if calls wait |
 /// | a cluster | one for commands on each node, one for notifications if calls wait |
 /// | with `min_replicas` | additional ones for the `WAIT` command, and none per runtime |
 #[derive(Clone)]
@@ -66,7 +66,7 @@ pub struct LockManager(pub(crate) Arc<ManagerInner>);
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
-    /// The `Acquirer` whose tasks run on the background thread. Both are created on first use.
+    /// The `Acquirer` that runs on the background thread. First use starts the thread.
     background: OnceLock<Acquirer>,
     /// Replaces `background` in tests with a paused clock or a simulated network. Each test runtime
     /// gets its own `Acquirer`, whose tasks run on that runtime and follow its clock.
@@ -146,9 +146,11 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// The stream ends after its first error. It yields [`LockError::Unavailable`] within 5 s if
-    /// the backend does not reply. [`LockError::ShutDown`] after a shutdown.
-    /// [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore).
+    /// The stream ends after its first error:
+    ///
+    /// - [`LockError::Unavailable`] within 5 s if the backend does not reply.
+    /// - [`LockError::ShutDown`] after a shutdown.
+    /// - [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore).
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
     }
@@ -239,10 +241,9 @@ impl LockManager {
     /// 3. The manager releases all locks, which takes at most 2.5 s. If the backend does not reply
     ///    in that time, a lock stays held until its ttl expires.
     ///
-    /// An acquire that timed out may still reach the server and lock a key. If the timeout was in
-    /// the last few seconds, `shutdown` waits 1.5 s for the request to arrive, and deletes the
-    /// resulting lock. If the request arrives even later, its lock stays held until its ttl
-    /// expires.
+    /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
+    /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
+    /// If the request arrives even later, its lock stays held until its ttl expires.
     ///
     /// # Panics
     ///
@@ -263,9 +264,9 @@ impl LockManager {
         self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// Like [`acquire`](Self::acquire), but gives up if the future `result` completes first, and
-    /// returns its output as `Err`. A call with `once` uses this to stop waiting when a cached
-    /// result appears. `delay` is the time that the call has already waited.
+    /// Like [`acquire`](Self::acquire), but if `result` completes first, returns its output as
+    /// `Err`. This lets a cached result end the wait. `delay` is how long the call has already
+    /// waited.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
@@ -426,8 +427,8 @@ impl ManagerInner {
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a shutdown waits for acquire requests that timed out, but may still reach the server
-/// and create a lock. After this time, it sends one last release for each of them.
+/// How long a shutdown waits for timed-out acquires, which may still create a lock on the server.
+/// The shutdown then sends one last release for each.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {

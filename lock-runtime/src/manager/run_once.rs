@@ -72,7 +72,6 @@ impl LockManager {
         .await
     }
 
-    /// Reads the cached result for `key`, for the CLI.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn cached_result(&self, key: Key) -> Result<Option<CachedResult>, LockError> {
         let results = self.0.context.capabilities.results(&key)?;
@@ -133,8 +132,7 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits for the limit on concurrent cache reads. Returns a `Permit` to hold during the read,
-    /// and the time spent waiting.
+    /// Waits for a permit to read the result cache. Also returns the time spent waiting.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
         // If another call already waits for this key's result, take no permit. Otherwise a burst of
         // calls for one key could use up all permits.
@@ -153,7 +151,8 @@ impl LockManager {
         Ok((permit, clock.now().since(started)))
     }
 
-    /// Returns the lease only if no result is cached.
+    /// Acquires the lock, unless a result is cached for `key`. A cached result is returned as
+    /// `NotAcquired::Record`.
     async fn find_or_acquire(
         &self,
         key: &Key,
@@ -209,9 +208,9 @@ impl LockManager {
                 }
                 Err(other) => return Err(other),
             };
-            // Read the cache again, because the previous holder may have just succeeded. If the
-            // read fails, retry it without releasing the lock: other replicas may have skipped
-            // their calls because this call holds the lock, so it must do the work.
+            // Read the cache again, because the previous holder may have just stored a result. Keep
+            // the lock while retrying the read: other replicas may have skipped the work and rely
+            // on this call to do it.
             let look = Deadline::after(background, timeout());
             let read = context.result_waiters.begin_read();
             let load = || results.load_after_acquire(named.name(), look.left());

@@ -25,7 +25,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Lists, counts, cancels and retries the jobs in a manager's namespace. Returned by
 /// [`LockManager::queue`].
 ///
-/// On Redis, no method gets slower as the queue grows. On PostgreSQL, `counts` scans all jobs.
+/// On Redis, no method gets slower as the queue grows. On PostgreSQL, the time of `counts` can grow
+/// with the number of jobs.
 ///
 /// # Errors
 ///
@@ -78,8 +79,8 @@ impl Queue {
     /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
     /// empty page means that there are no more jobs.
     ///
-    /// Each state is sorted by its own timestamp, earliest first: for example, delayed jobs by
-    /// [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`], latest first.
+    /// Jobs are sorted earliest first, by a timestamp that depends on `state`: for example, delayed
+    /// jobs by [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`], latest first.
     ///
     /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
     /// skip some jobs.

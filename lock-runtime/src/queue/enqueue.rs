@@ -23,8 +23,8 @@ use crate::options::CallOptions;
 /// cancelled or timed out before it received the ticket.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
-/// Checks whether the lock `key` has unfinished jobs. If so, returns the key with its namespace
-/// added, and the call must be enqueued behind those jobs.
+/// Returns the namespaced `key` if that lock has unfinished jobs. The call must then be enqueued
+/// behind them.
 pub(super) async fn key_with_unfinished_jobs(
     manager: &LockManager,
     mut key: Key,
@@ -85,8 +85,7 @@ pub(super) async fn enqueue(
         Box::pin(async move { store.enqueue(&job, timeout).await })
     });
     let reply = request.await;
-    // Withdraw the job on drop only if it is unknown whether the backend stored it. `Applied::No`
-    // means that it did not.
+    // If the request failed but may have stored the job, dropping `pending` withdraws the job.
     pending.has_reply = !matches!(&reply, Err(failure) if failure.applied != Applied::No);
     match reply {
         Ok(EnqueueReply::Stored) => {

@@ -82,7 +82,7 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries to acquire the lock. A worker with a due job waits briefly; other calls try once.
+    /// Tries once to acquire the lock. If a worker is running a due job, waits briefly instead.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -99,8 +99,8 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // A job that is due waits briefly, because it could otherwise starve on a busy
-                // lock. A job that was started early, in case its lock is free, tries only once.
+                // A due job waits briefly, so that it does not starve on a busy lock. A job that
+                // runs ahead of schedule tries only once.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {

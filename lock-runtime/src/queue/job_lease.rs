@@ -39,8 +39,8 @@ pub(super) struct JobLeases {
 }
 
 impl JobLeases {
-    /// Creates an empty set of job leases, and a task that extends them until its handle is
-    /// dropped.
+    /// Creates an empty set, and spawns a task that extends its job leases. Dropping the handle
+    /// stops the task.
     ///
     /// The task runs on the background thread, so it keeps working if a body blocks the worker's
     /// runtime.
@@ -60,8 +60,8 @@ impl JobLeases {
         (leases, heartbeat)
     }
 
-    /// Records that this worker has stopped leasing jobs. From now on, each result notifies the
-    /// other workers, so that they pick up the next job.
+    /// Records that this worker has stopped leasing jobs. From now on, it notifies the other
+    /// workers whenever one of its jobs ends.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -78,8 +78,8 @@ impl JobLeases {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// Waits until a job's body has succeeded and the job no longer counts towards the worker's
-    /// concurrency, so that the worker can lease another job. Cancel safe.
+    /// Waits until a successful job frees its concurrency slot, so that the worker can lease
+    /// another job. Cancel safe.
     pub(super) async fn slot_freed(&self) {
         self.slot_freed.notified().await;
     }
@@ -116,8 +116,8 @@ impl JobLeases {
     /// accepted.
     async fn extend(&self, batch: &[(Uuid, Uuid)]) -> BackendResult<()> {
         let (leases, lease) = (batch.to_vec(), self.lease);
-        // The heartbeat runs every third of the TTL, so the job leases have two thirds left. Wait
-        // no longer than that.
+        // Time out when the job leases expire: at each heartbeat, they have two thirds of their ttl
+        // left.
         let extended = self.client.request_with(
             lease * 2 / 3,
             move |store, timeout| {
@@ -217,8 +217,8 @@ impl JobLease {
     fn send_result(&self, result: JobResult) -> oneshot::Receiver<BackendResult<SettleReply>> {
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
-        // The result may let another job run, so notify the other workers. Skip that only if the
-        // job is finished and this worker will poll anyway, to refill the freed slot.
+        // The result may unblock another job. If this job has ended and this worker is about to
+        // poll, it finds that job itself. Otherwise notify the other workers.
         let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -239,8 +239,8 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Stores a result if `settle` was never called. A panic counts as a failed attempt, because it
-    /// would probably recur and the job would otherwise be retried forever.
+    /// Stores the job's result if `settle` was never called. A panic counts as a failed attempt.
+    /// Otherwise a job that always panics would be retried forever.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

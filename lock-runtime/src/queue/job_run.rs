@@ -1,8 +1,8 @@
 //! One run of a job: its input, and its result.
 //!
-//! A worker calls the annotated function itself, so that the function's other attributes apply. The
-//! worker passes the [`JobRun`] to the function's [`JobCall`](super::job_call::JobCall) in a
-//! task-local.
+//! A worker calls the annotated function, not just its body, so that the function's other
+//! attributes apply. The worker passes the [`JobRun`] to the function's
+//! [`JobCall`](super::job_call::JobCall) in a task-local.
 //!
 //! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
 //! before any user code runs.

@@ -57,7 +57,7 @@ impl PreparedJob {
         &self.value
     }
 
-    /// The ticket under which [`Queue`](crate::Queue) finds the job after the commit.
+    /// Returns the ticket for looking up the job in the [`Queue`](crate::Queue) after the commit.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
         self.ticket
@@ -86,8 +86,8 @@ pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes `prepared` to [`PreparedJob::new`]. Returns a ticket only so that the annotated function
-/// can build its return value. Panics unless [`is_wanted`] is true.
+/// Passes `prepared` to [`PreparedJob::new`], and returns a ticket for the annotated function's
+/// return value. Panics unless [`is_wanted`] is true.
 pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
     let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
     PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));

@@ -105,8 +105,8 @@ pub trait Input: Sync {
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable>;
 }
 
-/// Boxes the future of a run. The macro calls this function so that a non-`Send` future causes a
-/// single compile error, at the annotated function's name.
+/// Boxes a job's future. The macro calls this so that a non-`Send` future causes only one compile
+/// error, at the annotated function's name.
 pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running {
     Box::pin(run)
 }

@@ -100,8 +100,8 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
     }
 }
 
-/// What the runtime needs to know about a function's return type `R`: how to build it from a
-/// `LockError` or from a ticket when the body does not run, and whether a value is `Ok`.
+/// Builds and inspects values of a queued function's return type `R`. If the body does not run, the
+/// runtime builds an `R` from a `LockError` or a ticket.
 pub struct QueueReturns<R> {
     pub(super) refused: fn(LockError) -> R,
     pub(super) queued: fn(Ticket) -> R,

@@ -63,8 +63,8 @@ impl JobStoreClient {
         self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
     }
 
-    /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply. It runs in the
-    /// background task that sends the request, so it runs even if this future is dropped.
+    /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply in a background
+    /// task, so `read` runs even if this future is dropped.
     pub(super) async fn request_with<T: Send + 'static, R: Send + 'static>(
         &self,
         timeout: Duration,

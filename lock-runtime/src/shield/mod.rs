@@ -58,14 +58,14 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// state of `future`:
 ///
 /// - If `future` holds a lease that it acquired, or is running the body or the compensation of a
-///   locked call, it moves to a new task on its tokio runtime, in the same span. It is dropped once
-///   that work has ended, or after the [`limit`](Shield::limit).
+///   locked call, it moves to a new task on its tokio runtime, in the same span. The task drops
+///   `future` once its work under the lock has ended, or after the [`limit`](Shield::limit).
 /// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first
 ///   lock. It is also dropped immediately if there is no tokio runtime.
 ///
-/// A lost lease still stops its body, and [`shutdown`](crate::LockManager::shutdown) waits for a
-/// shielded body like for any other. Leases acquired outside the shield or by
-/// [`lead`](crate::LockRequest::lead) do not keep the future running.
+/// A shielded body is still stopped if its lease is lost, and
+/// [`shutdown`](crate::LockManager::shutdown) still waits for the body. Leases acquired outside the
+/// shield or by [`lead`](crate::LockRequest::lead) do not keep the future running.
 ///
 /// # Panics
 ///
@@ -88,9 +88,8 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// The runtime and span in which the future continues if the shield is dropped. They are saved
-    /// the first time the future returns `Pending` while working under a lock, because `drop` may
-    /// run on another thread or outside the span.
+    /// The runtime and span in which the future continues if the shield is dropped. `poll` saves
+    /// them, because `drop` may run on another thread or outside the span.
     caller: Option<Caller>,
 }
 

@@ -20,7 +20,7 @@ pub(super) struct Scope {
     tokens: AtomicUsize,
     /// True once the caller has dropped the shield, and the future continues in a task of its own.
     is_detached: AtomicBool,
-    /// Wakes the task that runs a dropped shield's future, once no `ShieldToken` is left.
+    /// Wakes the detached task when the last `ShieldToken` is dropped.
     waker: AtomicWaker,
 }
 
@@ -82,9 +82,9 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if an enclosing shield was dropped by its caller and has no `ShieldToken` left, so
-/// its future is about to be dropped. Do not acquire a lock then, because the new lease would keep
-/// that future running.
+/// Returns true if an enclosing shield is about to drop its future: the caller is gone, and no
+/// `ShieldToken` is left. In that case, do not acquire a lock, because the new lease would keep the
+/// future running.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -1,8 +1,8 @@
 //! Locks in any store: implement the three methods of [`LockStore`], and pass it to
 //! [`LockManagerBuilder::store`](crate::LockManagerBuilder::store).
 //!
-//! [`guide::stores`](crate::guide::stores) has a complete store for SQLite. With the feature
-//! `conformance`, one call in your tests checks the rules on this page.
+//! [`guide::stores`](crate::guide::stores) has a complete store for SQLite. The feature
+//! `conformance` lets you test your store against the rules of [`LockStore`].
 
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -34,8 +34,8 @@ use crate::fence::Fence;
 /// `spawn_blocking` for blocking work, or it delays the store's other requests. A future that is
 /// still pending after 4.5 s may be dropped. A panic counts as an error.
 pub trait LockStore: Send + Sync + 'static {
-    /// Makes `token` the holder of `key` for `ttl`, unless another token holds a lock that has not
-    /// expired. Returns the new fencing token, or `None` without waiting if the lock is held.
+    /// Makes `token` the holder of `key` for `ttl`, and returns the new fencing token. Returns
+    /// `None` at once if another token holds the lock and the lock has not expired.
     ///
     /// The fencing token must be larger than that of every earlier holder of `key`, so the counter
     /// must survive a release and a restart. Keep it below 2<sup>53</sup>.

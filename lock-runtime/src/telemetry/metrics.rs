@@ -164,8 +164,8 @@ mod recorded {
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
-    /// The `metrics::Key`s (metric name and labels) that most calls need, for one value of the
-    /// label `lock`. They are cached, because building one costs more than recording a value.
+    /// The common metric keys for one `lock` label. They are cached, because building a key costs
+    /// more than recording a value.
     ///
     /// The gauges and histograms themselves are not cached, because an exporter may delete idle
     /// series.

@@ -1,7 +1,7 @@
 //! The span and the events of a lease.
 //!
-//! A lease stores its caller's `tracing` subscriber, so that events from the background thread
-//! reach it too.
+//! A lease stores its caller's `tracing` subscriber, so that the background thread can log to that
+//! subscriber.
 
 pub(crate) mod metrics;
 

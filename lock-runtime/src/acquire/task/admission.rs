@@ -37,8 +37,8 @@ pub(super) enum Grant {
 }
 
 impl Acquisition<'_> {
-    /// Gives the grant to the first waiter, and sends a batch of requests for others that can share
-    /// the lock. Returns `Continue` if the first waiter needs another request.
+    /// Gives the grant to the first waiter, and sends a batch of acquires for the waiters that can
+    /// share the lock. Returns `Continue` if the first waiter needs another request.
     pub(super) async fn admit(&mut self, granted: Granted) -> ControlFlow<()> {
         let task = self.task;
         let room = match self.claim.claim.value.mode {
@@ -59,9 +59,8 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Hold back the first waiter's lease until the batch has a reply. Otherwise that waiter
-        // could release the lock before the batch reaches the server, and a later writer would
-        // overtake the batch.
+        // Wait for the batch's first reply before granting the lease. Otherwise the first waiter
+        // could release the lock so early that a writer overtakes the batch.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let first_reply = replies.as_mut().peek();
@@ -74,8 +73,7 @@ impl Acquisition<'_> {
             if let Err(NotGranted::Busy(_)) = reply {
                 refused_after.get_or_insert_with(|| task.now().since(granted.granted_at));
             }
-            // Ignore a refusal or a failure: the waiter stays in the queue, and the task retries
-            // for it.
+            // A waiter whose request did not succeed stays queued and is retried later.
             if let Ok(granted) = reply
                 && !task.grant_to(waiter, &claim, granted, Grant::InBatch)
             {
@@ -84,9 +82,8 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch asked for every free permit, so the semaphore counts as full. Fail the
-            // timed-out waiters now, because the server may never send a refusal that would fail
-            // them.
+            // The batch requested every free permit, so treat the semaphore as full. Fail the
+            // timed-out waiters now, because the server may never send a refusal.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -114,24 +111,23 @@ impl Acquisition<'_> {
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // The lock's value has a label that tells operators whether the holder is a leader or
-            // uses `hold_at_least`. The last request may have set the label for a different waiter.
+            // The last request may have been sent for another waiter, so the lock's label (leader
+            // or `hold_at_least`) may be wrong for this one.
             let has_wrong_label = self.claim.claim.value.long_hold != LongHold::label(options);
             if has_wrong_label && how != Grant::ByMessage {
                 // Not every backend can change the value of a held lock. `Break` releases the lock,
                 // and the task starts over with a new claim.
                 return Break(());
             }
-            // Request the lock again if the grant does not suit the waiter:
-            // - The ttl differs. Even a longer ttl is unsafe: a renewal would shorten it on the
-            //   server, while the holder relies on the old deadline.
-            // - The waiter never renews, and a grant by notification has only a short ttl.
+            // Request the lock again if the grant has the wrong label or ttl for this waiter. Even
+            // a longer ttl is unsafe: a renewal would shorten it while the holder relies on the old
+            // deadline. A grant by notification is too short for a waiter that never renews.
             if has_wrong_label
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {
-                // `was_granted` keeps the next request from changing the lock's value. After a
-                // grant by notification, that change is allowed.
+                // Redis identifies the holder by the lock's value, so `was_granted` freezes that
+                // value. Only a grant by notification allows a new value.
                 self.claim.was_granted |= how != Grant::ByMessage;
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -146,7 +142,7 @@ impl Acquisition<'_> {
 }
 
 impl AcquireTask {
-    /// Sends one request for a waiter, with a claim that does not join the backend's queue.
+    /// Sends one acquire request for `waiter`, without joining the server's wait queue.
     async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
         let claim = new_claim(self.acquirer.context(), waiter.keys.clone(), &waiter.options, false);
         let request = AcquireRequest {
@@ -173,7 +169,7 @@ impl AcquireTask {
             return false;
         };
         if how != Grant::InBatch {
-            // Fail the timed-out waiters with a conflict: this grant proves that the lock is held.
+            // `waiter` now holds the lock, so fail the timed-out waiters with a conflict.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);

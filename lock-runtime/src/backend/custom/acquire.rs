@@ -1,7 +1,7 @@
-//! Acquires a lock in a store.
+//! Acquires a lock in a custom store.
 //!
-//! Only one acquire per key is in flight. Callers that arrive meanwhile wait, and then one of them
-//! sends the next request. If the store refuses that request, they all share the refusal.
+//! Only one acquire request per key is in flight. Callers that arrive during that request wait for
+//! it to finish. One of them then sends a new request, and a refusal counts for all of them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::fence::Fence;
 use crate::store::Ownership;
 
 const MAX_RECENT_KEYS: usize = 256;
-/// How long an acquire may count against the in-flight limit (longer on a slow store). Otherwise
+/// An acquire gives up its concurrency permit after this long (later on a slow store). Otherwise
 /// hanging acquires would block all other keys.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -90,7 +90,7 @@ struct Acquire {
     token: Arc<str>,
     ttl: Duration,
     timeout: Duration,
-    /// How long other acquires of the key wait for this one, whose reply may be lost.
+    /// How long this acquire may block other acquires of the same key.
     stall_timeout: Duration,
     /// True if `token` already holds the lock, so this acquire only resets the ttl.
     is_repeated: bool,
@@ -155,7 +155,8 @@ impl Acquire {
     }
 }
 
-/// Awaits `future`, holding `guard` for at most `time`. Also returns the guard if it is still held.
+/// Awaits `future`, and drops `guard` if that takes longer than `time`. Otherwise returns the guard
+/// too.
 async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> (T, Option<G>) {
     let mut future = pin!(future);
     if let Ok(output) = tokio::time::timeout(time, future.as_mut()).await {

@@ -70,7 +70,7 @@ impl Client {
         self.runtime.get().ok_or_else(runtime_ended)
     }
 
-    /// Awaits a request in place. The caller must be on the store's thread.
+    /// Awaits a request without spawning a task. Must run on the store's thread.
     pub(super) async fn call<T>(&self, timeout: Duration, request: StoreFuture<'_, T>) -> BackendResult<T> {
         limited(self.runtime.clone(), timeout, request).await
     }

@@ -1,4 +1,4 @@
-//! What the requests and waiters of one manager share about one key.
+//! Per-key state, shared by a manager's requests and waiters.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
@@ -43,8 +43,8 @@ pub(super) struct KeyState {
     all: KeyStates,
     /// How many acquires have begun. Each acquire uses the new count as its number.
     pub(super) acquires: AtomicU64,
-    /// The last refused or failed acquire. An acquire holds this mutex during its request, so that
-    /// concurrent acquires of the key can reuse a refusal.
+    /// The last refused or failed acquire. Locked during each acquire request, so that concurrent
+    /// acquires wait and can share its refusal.
     pub(super) last_refusal: tokio::sync::Mutex<Option<Refusal>>,
     /// The owner tokens that this manager has given up, but that may still hold the lock.
     releases: Mutex<Vec<PendingRelease>>,
@@ -103,8 +103,8 @@ impl KeyState {
         releases.clone()
     }
 
-    /// Records that the claim `token` found the lock held. From now on, releases wake its
-    /// subscription.
+    /// Records that the claim with this `token` found the lock held. From now on, a release wakes
+    /// the claim.
     pub(super) fn record_refusal_of(&self, token: Uuid) {
         if let Some(was_refused) = self.watchers.lock().claims.get_mut(&token) {
             *was_refused = true;

@@ -1,7 +1,7 @@
 //! The backend for an application's own [`LockStore`](crate::store::LockStore).
 //!
-//! After an error, a retry always uses a new owner token. The old token may have been released, or
-//! may hold the lock with an earlier expiry than the retry assumes.
+//! After an error, a retry always uses a new owner token. The old token is unsafe to reuse: it may
+//! have been released, or its lock may expire sooner than the retry expects.
 //!
 //! There are no hand-offs, because a grant has only one fencing token.
 
@@ -47,23 +47,20 @@ const MAX_ACQUIRES_IN_FLIGHT: usize = 128;
 
 pub(crate) struct CustomBackend(Arc<Shared>);
 
-/// The state that the backend shares with its background tasks.
 struct Shared {
     client: Client,
     releases: ReleaseRetries,
     keys: KeyStates,
-    /// Keeps the state of recently acquired keys alive, so that their `Turn` survives between
-    /// calls.
+    /// Keeps the state of recently acquired keys alive, so that their fairness data (`Turn`)
+    /// survives between calls.
     recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
     acquire_permits: Semaphore,
     watch_warnings: Mutex<LogThrottle>,
 }
 
 impl CustomBackend {
-    /// # Errors
-    ///
-    /// [`LockError::InvalidOption`] for a setting that only applies to a URL.
-    /// [`LockError::Unavailable`] if no thread can be started.
+    /// Fails if `settings` has an option that only applies to URL backends, or if the store's
+    /// thread cannot start.
     pub(crate) fn new(store: Arc<dyn DynStore>, settings: &BackendSettings) -> Result<Self, LockError> {
         let for_urls = [
             ("min_replicas", settings.min_replicas > 0),

@@ -40,8 +40,8 @@ impl Release {
 
     pub(super) async fn send(self: &Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         if after != AfterRelease::Nothing {
-            // The lock must stay held. Mark the release as confirmed, or the next acquire could
-            // delete the lock.
+            // This release keeps the lock held for a while. Mark it as confirmed, or the next
+            // acquire could retry it and delete the lock.
             self.state.send_replace(ReleaseState::Confirmed);
         }
         let release = Arc::clone(self);
@@ -59,8 +59,8 @@ impl Release {
         })
     }
 
-    /// Wakes the calls that wait for this release. Runs on the store's thread, because the `send`
-    /// future may no longer be polled.
+    /// Records the store's reply and wakes the waiters. Runs on the store's thread, so it works
+    /// even if the caller stops polling `send`.
     fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
         if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
             let (acquires, now) = (self.key.acquires.load(Ordering::Acquire), background.clock.now());
@@ -70,7 +70,7 @@ impl Release {
         }
         match &reply {
             Err(error) if !error.is_permanent() => self.record_failure(),
-            // A permanent error also counts as confirmed, so that the release does not block later
+            // Treat a permanent error as `Confirmed` too. Otherwise this release would block later
             // acquires.
             Ok(_) | Err(_) => drop(self.state.send_replace(ReleaseState::Confirmed)),
         }
@@ -90,7 +90,7 @@ impl Shared {
     /// Waits for this manager's pending releases of `key`, and resends those that failed. Runs on
     /// the store's thread.
     ///
-    /// After an error, the caller must not send its acquire, or pending releases would pile up.
+    /// If this fails, do not send the acquire: it could add yet another pending release.
     pub(super) async fn finish_releases(&self, key: &KeyState, stall_timeout: Duration) -> BackendResult<()> {
         for mut release in key.pending_releases() {
             let ended = release.state.wait_for(|state| *state != ReleaseState::InFlight);

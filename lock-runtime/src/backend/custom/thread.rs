@@ -13,8 +13,8 @@ use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
 use crate::mutex::Mutex;
 
-/// The threads of dropped managers, kept for reuse. Stopping a thread would break the connections
-/// that it opened, which the application may share through a pool.
+/// The threads of dropped managers, kept for reuse. Stopping a thread would break its connections,
+/// which may still be in the application's pool.
 static IDLE: Mutex<Vec<(Handle, BackgroundThread)>> = Mutex::new(Vec::new());
 
 pub(super) struct StoreThread {
@@ -48,7 +48,7 @@ impl Drop for StoreThread {
         let idle = self.thread.take().map(|thread| (self.handle.clone(), thread));
         let requests = self.requests.clone();
         requests.close();
-        // Add the thread to `IDLE` from a task on that thread, so that a blocked thread is never
+        // Let the thread add itself to `IDLE`. A blocked thread cannot run this task, so it is not
         // reused.
         self.handle.spawn(boxed(async move {
             requests.wait().await;

@@ -13,13 +13,12 @@ use crate::background::clock::BootInstant;
 const TURN: Duration = Duration::from_secs(1);
 /// Replaces [`TURN`] if another process took the lock after this process last released it.
 const SHORT_TURN: Duration = Duration::from_millis(100);
-/// Replaces [`TURN`] if the turn's first call did not wait. The lock is then probably uncontended,
-/// so pause less often.
+/// Replaces [`TURN`] if the call that starts the turn did not wait for the lock, which suggests
+/// that the lock is uncontended.
 const LONG_TURN: Duration = Duration::from_secs(3);
 /// How long a process pauses between turns if the store reports releases.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The pause if waiters poll. It is about the average poll interval of the default backoff (260
-/// ms).
+/// The pause between turns if waiters poll. Roughly the default average poll interval (260 ms).
 const PAUSE_FOR_POLLERS: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -45,8 +44,8 @@ struct LastRelease {
 }
 
 impl Turn {
-    /// Returns how much longer `request` must pause. The pause is capped at a quarter of
-    /// `max_wait`, so that the request does not time out while the lock is free.
+    /// Returns how much longer `request` must pause to give other processes a turn. The pause is
+    /// capped so that the request does not time out on a free lock.
     pub(super) fn pause_left(&self, request: &AcquireRequest, now: BootInstant) -> Option<Duration> {
         let (release, ends) = self.release.zip(self.ends)?;
         let left = release.at.plus(release.pause.min(request.max_wait / 4)).since(now);
@@ -70,7 +69,8 @@ impl Turn {
         }
     }
 
-    /// Records that the key's `number`th acquire found the lock held.
+    /// Records that an acquire found the lock held. `number` is the acquire's sequence number for
+    /// this key.
     pub(super) fn record_refusal(&mut self, number: u64) {
         if self.release.take_if(|release| number > release.acquires).is_some() {
             (self.ends, self.has_rivals) = (None, true);

@@ -18,7 +18,7 @@ use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Claim, Notifica
 use crate::background::clock::Clock;
 use crate::telemetry;
 
-/// A watch outlives its last waiter by up to this long, so that a series of waiters shares it.
+/// How long a watch may stay open without waiters, so that the next waiter can reuse it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A watch is restarted after this long, because its connection may have died silently.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +98,8 @@ impl Shared {
             key.turn.lock().is_notified = outcome.is_ok();
             let delay = match outcome {
                 Ok(()) => {
-                    // Discard old refusals, or they would start another watch on the now free lock.
+                    // The lock is free now. Discard any pending `refused` signal, or it would start
+                    // another watch.
                     key.refused.notified().now_or_never();
                     key.waiters.notify();
                     MIN_WATCH_INTERVAL

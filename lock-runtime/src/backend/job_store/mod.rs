@@ -18,10 +18,9 @@
 //! Only the first job of a group can be leased, and it stays first until it ends or dies.
 //!
 //! A job becomes *unsupported* if the worker that leased it does not have its function or cannot
-//! deserialize its arguments. The job stays first in its group. Every worker then checks once,
-//! without leasing the job, whether it can run it. A worker that can run it leases it by id.
-//! Otherwise the job dies once all workers have checked it and [`MAX_UNSUPPORTED_TIME`] has
-//! elapsed.
+//! deserialize its arguments. The job stays first in its group. Each worker checks the job once,
+//! and leases it only if the worker can run it. If all workers have checked and none can, the job
+//! dies after [`MAX_UNSUPPORTED_TIME`].
 //!
 //! Every operation is atomic and idempotent, so a client may send it twice. All times use the
 //! store's clock.
@@ -35,7 +34,7 @@ use uuid::Uuid;
 
 use crate::backend::BackendFuture;
 
-/// The cap on the backoff between a job's attempts. A longer `delay` option replaces this cap.
+/// The cap on the backoff between a job's attempts, unless the job's `delay` is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobStore::start`] but before running the body.
@@ -61,7 +60,7 @@ pub(crate) struct NewJob {
     /// The key of the lock.
     pub(crate) group: String,
     pub(crate) payload: String,
-    /// The delay before the first attempt. It is doubled after each attempt.
+    /// The delay before the first attempt. Retries back off exponentially from this value.
     pub(crate) delay: Duration,
     pub(crate) max_attempts: u32,
     /// The job is rejected if the store already has this many jobs, not counting dead ones.
@@ -72,7 +71,7 @@ pub(crate) struct NewJob {
 pub(crate) enum EnqueueReply {
     /// The job was enqueued by this request or an earlier one.
     Stored,
-    /// The limit is reached. Contains the number of jobs.
+    /// The queue is full. Contains the number of jobs.
     Full(u64),
 }
 
@@ -81,7 +80,7 @@ pub(crate) struct LeaseJobsRequest {
     /// The tokens for the new job leases, one for each job that the worker wants. A retry with the
     /// same tokens gets the same jobs.
     pub(crate) tokens: Vec<Uuid>,
-    /// A lease expires after this time, unless it is extended.
+    /// How long a job lease lasts unless it is extended.
     pub(crate) lease: Duration,
     pub(crate) worker: String,
     /// Selects the future jobs to list in [`LeasedJobs::upcoming`]. Ignored if the worker gets as
@@ -94,7 +93,7 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) check_limit: usize,
     /// Jobs that another worker marked unsupported but this one can run. They are leased first.
     pub(crate) supported: Vec<Uuid>,
-    /// Jobs that stay unsupported for longer than this die once every worker has checked them.
+    /// An unsupported job becomes a dead letter after this long, if every worker has checked it.
     pub(crate) max_unsupported_time: Duration,
 }
 
@@ -119,8 +118,7 @@ pub(crate) struct LeasedJobs {
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
-    /// Unsupported jobs that this worker may be able to run, oldest first. It has not checked them
-    /// yet.
+    /// Unsupported jobs that this worker has not checked yet, oldest first.
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if waiting alone will not make any
     /// job available.
@@ -277,7 +275,7 @@ pub(crate) struct JobRecord {
     pub(crate) error: Option<String>,
 }
 
-/// The first jobs of a group, which consists of all jobs that need the same lock.
+/// The first jobs of a group. A group is all jobs that need the same lock.
 #[cfg(feature = "cli-core")]
 #[derive(Debug, Default)]
 pub(crate) struct GroupPage {
@@ -317,7 +315,7 @@ pub(crate) enum DeadJobAction {
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
-    /// Returns the channel that announces that there may be jobs to lease. Pass it to
+    /// Returns the channel that notifies workers of new jobs to lease. Pass it to
     /// [`Backend::subscribe`](crate::backend::Backend::subscribe).
     fn channel(&self) -> &str;
 
@@ -332,8 +330,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs that are due, or whose lock may be free. The jobs in `request.supported` go
-    /// first.
+    /// Leases jobs that are due, or whose lock may be free. Jobs listed in `request.supported` are
+    /// leased first.
     ///
     /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
     /// the job's body had [started](Self::start).
@@ -342,8 +340,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
-    /// Extends each job lease to expire after the duration `lease`. `leases` holds
-    /// `(job id, lease token)` pairs. Returns whether each lease was still valid.
+    /// Resets each job lease's ttl to `lease`. `leases` holds `(job id, lease token)` pairs.
+    /// Returns whether each lease was still valid.
     fn extend<'a>(
         &'a self,
         leases: &'a [(Uuid, Uuid)],
@@ -358,9 +356,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
     /// another job to lease.
     ///
-    /// If the job ends or dies, the next job for the same lock can be leased at once. Its due time
-    /// is still at least [`NewJob::delay`] away, so finding the lock held does not cost it an
-    /// attempt.
+    /// If the job ends or dies, the next job for the same lock can be leased at once, at least
+    /// [`NewJob::delay`] before it is due. If that early run finds the lock held, it does not count
+    /// as an attempt.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -407,8 +405,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
     /// Returns true if it was dead.
     ///
-    /// `request` is an idempotency key. If the same request is sent again after the job has died a
-    /// second time, the job stays dead.
+    /// `request` is an idempotency key, so a duplicate request cannot revive the job a second time.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds),

@@ -75,8 +75,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// How many times later calls may overtake a waiter for an exclusive lock. Without overtaking, the
-/// leftover queue entry of a cancelled waiter would block a free lock.
+/// How many times later calls may overtake a waiter for an exclusive lock. Overtaking keeps a
+/// cancelled waiter's queue entry from blocking a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;

@@ -1,5 +1,5 @@
-//! Locks inside one process (`memory://`), for development and tests. The other backends behave
-//! like this one.
+//! Locks inside one process (`memory://`), for development and tests. This is the reference for the
+//! other backends' behaviour.
 
 #[cfg(feature = "queue")]
 mod jobs;

@@ -24,10 +24,10 @@ impl Origin {
         }
     }
 
-    /// Returns the Unix time of `now` in `unit`, such as [`Duration::as_millis`].
+    /// Converts `now` to Unix time. `unit` selects the unit, for example [`Duration::as_millis`].
     pub(super) fn unix_time(&self, now: BootInstant, unit: fn(&Duration) -> u128) -> u64 {
-        // `now` can be earlier than `moment` if a test has paused its clock. `since` never goes
-        // below zero, so add the difference in one direction and subtract the other.
+        // With a paused test clock, `now` can be earlier than `moment`. `since` saturates at zero,
+        // so handle both directions.
         let time = (unit(&self.wall) + unit(&now.since(self.moment))).saturating_sub(unit(&self.moment.since(now)));
         u64::try_from(time).unwrap_or(u64::MAX)
     }

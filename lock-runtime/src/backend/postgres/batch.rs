@@ -24,13 +24,12 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
 
 #[derive(Clone, Default)]
 pub(super) struct Encoded {
-    /// The request as JSON. It is empty for `Batcher::connect`, which only waits for the connection
-    /// to open and sends nothing.
+    /// The request as JSON. Empty for `Batcher::connect`, which sends nothing.
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// True for a release. The batcher then wakes the lock's waiters in this process, so that their
-    /// acquires are sent in the same batch as the release.
+    /// True for a release. The batcher wakes the lock's local waiters, so that their acquires share
+    /// the release's batch.
     pub(super) is_release: bool,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
@@ -61,8 +60,7 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // Only the JSON form escapes NUL and U+0001, so a request that contains them cannot use
-            // `run_one_lock`.
+            // `run_one_lock` takes unescaped text, so it cannot handle NUL or U+0001.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
@@ -109,8 +107,7 @@ impl Batch {
 }
 
 /// Builds the arguments for the fast-path SQL procedure `run_one_lock`. Returns `None` unless the
-/// batch concerns a single lock, and holds one release, one acquire, or a release followed by an
-/// acquire.
+/// batch is a release, an acquire, or a release and then an acquire of the same lock.
 fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
     let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
     for mut request in requests {

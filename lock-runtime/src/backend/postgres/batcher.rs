@@ -33,8 +33,8 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
 /// the server has room for 64 of them per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// The maximum number of requests in a batch. During a burst for one lock, the excess stays in the
-/// [`Backlog`], where requests for other locks can overtake it.
+/// The maximum number of requests in a batch. The rest stay in the [`Backlog`], so that a burst for
+/// one lock does not delay other locks.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch accepts no more requests once its JSON exceeds this size, so that the server can run it
 /// in milliseconds.
@@ -42,13 +42,12 @@ const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// A connection gets at least this long to reply before it counts as dead, even if a request has a
 /// shorter timeout.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
-/// The latency above which pipelining starts: after a statement this slow, the next statements are
-/// sent without waiting for earlier replies.
+/// If a statement's latency exceeds this, the following statements are pipelined.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// When pipelining, send at most this many non-full batches in the time that the server needs for
-/// one statement. More would only queue up on the server.
+/// When pipelining, send at most this many non-full batches while the server executes one
+/// statement. More would only queue up.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
@@ -58,8 +57,7 @@ pub(super) struct Connector {
     /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
     /// connection pooler.
     pub(super) direct: Option<Vec<Endpoint>>,
-    /// The manager's namespace. It is `None` for a manager that never acquires locks, such as the
-    /// CLI's, which neither installs the schema nor registers a namespace.
+    /// `None` for the CLI's manager, which does not install the schema or register a namespace.
     pub(super) namespace: Option<String>,
     pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
@@ -73,9 +71,8 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Returns the URL's `connect_timeout` if no login has succeeded yet, and zero otherwise. A
-    /// long timeout gives a suspended server time to start. Reconnects do not use it, because an
-    /// attempt that hangs would delay renewals after a failover.
+    /// Returns the URL's `connect_timeout` until the first successful login, then zero. A suspended
+    /// server needs time to start, but a hanging reconnect would delay renewals.
     pub(super) fn first_timeout(&self) -> Duration {
         let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
         let is_first = !self.has_connected.load(Ordering::Relaxed);
@@ -130,8 +127,8 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Opens a connection to replace `stalled`. Waits while the server is still running a request
-    /// from `stalled`, which is then only slow, not dead.
+    /// Opens a connection to replace `stalled`. Does not return while the server is still running a
+    /// request from `stalled`.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -158,8 +155,8 @@ pub(super) struct Batcher {
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// The key and deadline with which the request waits in the [`Backlog`] under overload. It is
-    /// `None` for a request that bypasses the backlog, such as a release or a renewal.
+    /// Lets the [`Backlog`] hold back or drop the request under overload. `None` for a request that
+    /// bypasses the backlog, such as a release or a renewal.
     sheddable: Option<Sheddable>,
     /// Decides whether the request is sent or withdrawn: whoever sets this flag first wins. The
     /// batcher sets it before sending, and the caller sets it on timeout or cancellation.
@@ -185,8 +182,8 @@ impl Batcher {
 
     /// Queues a request, which is sent even if nobody awaits the reply.
     ///
-    /// `backlog` is the request's key and maximum wait in the [`Backlog`] under overload. With
-    /// `None`, the request bypasses the backlog.
+    /// Under overload, the request waits in the [`Backlog`]. `backlog` is
+    /// `(lock key, maximum wait)`, or `None` to skip the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -417,7 +414,7 @@ impl<'a> Statements<'a> {
         }
     }
 
-    /// Returns when the next statement may be sent, or `None` if it must wait for a reply.
+    /// Returns the earliest time to send the next statement, or `None` to wait for a reply first.
     fn next_send(&self, queue: &RequestQueue) -> Option<Instant> {
         let Some((_, last_sent)) = self.running.back() else {
             return Some(self.last_reply);
@@ -430,9 +427,8 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns two deadlines, or `None` if no statement is running. At the first, the connection
-    /// counts as stalled and a replacement is opened. At the second, all running requests have
-    /// timed out.
+    /// Returns `(stalled_at, deadline)`: when the connection counts as stalled, and when all
+    /// running requests have timed out. Returns `None` if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             let timeouts = batch.iter().map(|request| request.timeout);

@@ -1,5 +1,5 @@
-//! One connection to the primary. Behind a connection pooler, this connection keeps no session
-//! state, so it works in transaction mode.
+//! One connection to the primary. It also works behind a pooler in transaction mode, where it keeps
+//! no session state.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,8 +24,8 @@ use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// The pause between two cancel requests, so that the server can start the next pipelined
-/// statement.
+/// The pause between cancel requests. Each cancels only the running statement, so the next one
+/// needs time to start.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Checks whether one of this library's statements has been running for over 50 ms, in the server
@@ -119,7 +119,7 @@ impl Connection {
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
             return Err(BackendError::transient(reason));
         }
-        // Detect a pooler: the process id that it reports at login differs from the real one.
+        // Detect a connection pooler, which reports a fake process id at login.
         let process: i32 = row.try_get(2).map_err(classify)?;
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
@@ -177,9 +177,8 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // Once the server has warned that a commit did not wait for the synchronous standby, fail
-        // every statement on this connection. The warning does not say which statement it belongs
-        // to.
+        // The server may warn that a commit did not wait for the synchronous standby. The warning
+        // does not name the statement, so from then on fail every statement on this connection.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";

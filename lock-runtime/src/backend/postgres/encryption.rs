@@ -264,8 +264,8 @@ fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockErro
     Ok(written.max(minimum).unwrap_or(Mode::Prefer))
 }
 
-/// Returns the mode that the switches `ssl` and `requiressl` ask for. In libpq, they overwrite
-/// `sslmode`, so that `ssl=true` can turn verification off. Here they can only raise the mode.
+/// Returns the minimum mode that the parameters `ssl` and `requiressl` require. Unlike in libpq,
+/// they cannot weaken `sslmode`, so `ssl=true` never turns verification off.
 fn minimum_mode(parameters: &Parameters, written: Option<Mode>) -> Result<Option<Mode>, LockError> {
     let switches: [(_, &[_]); 2] = [
         ("ssl", &[("true", Mode::Require)]),
@@ -286,9 +286,9 @@ fn minimum_mode(parameters: &Parameters, written: Option<Mode>) -> Result<Option
     Ok(minimum)
 }
 
-/// Returns true if `sslrootcert` implies `sslmode=verify-full`. It does unless `sslmode` is set in
-/// the same [`Source`] or in one with higher precedence. So `PGSSLMODE` cannot turn off
-/// verification for a URL that has `sslrootcert`.
+/// Returns true if `sslrootcert` implies `sslmode=verify-full`. To override that, `sslmode` needs a
+/// [`Source`] of equal or higher precedence. For example, `PGSSLMODE` cannot override a URL's
+/// `sslrootcert`.
 fn is_verified_by_root(parameters: &Parameters) -> bool {
     parameters.source("sslrootcert") > parameters.source("sslmode")
 }
@@ -316,8 +316,7 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
     Ok(versions)
 }
 
-/// Returns the root certificates to trust, as PEM. Returns `None` if none are configured, or if
-/// only those of the system are (`sslrootcert=system`).
+/// Returns the root certificates to trust, as PEM, or `None` if no custom ones are configured.
 fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Vec<u8>>, LockError> {
     match builder {
         // With `.tls(…)`, only the URL may override the root certificates. `PGSSLROOTCERT` and the

@@ -40,7 +40,7 @@ pub(super) struct Endpoint {
     pub(super) encryption: Encryption,
     config: Config,
     credentials: Option<Credentials>,
-    /// `None` if the parameters contain a password.
+    /// The `.pgpass` file, used only if no password was given.
     password_file: Option<PasswordFile>,
 }
 
@@ -101,8 +101,8 @@ impl Endpoint {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
-        // Retry only if the second attempt would differ. With `prefer` and a server that offers no
-        // TLS, the first attempt was already made without TLS.
+        // Skip the fallback if it would repeat the first attempt: with `prefer`, that attempt was
+        // already unencrypted if the server offers no TLS.
         let is_new = began_tls || first_mode == SslMode::Disable;
         let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
             return Err(first);
@@ -121,8 +121,8 @@ impl Endpoint {
             Err((second, true)) => (second, first),
             Err((_, false)) => return Err(first),
         };
-        // Both attempts failed, and the error with TLS is reported. Make it retryable if the
-        // attempt without TLS failed for a temporary reason, such as an outage.
+        // Both attempts failed. Report the TLS attempt's error, but make it retryable if the
+        // plaintext attempt failed only temporarily.
         if !without_tls.kind.is_final() && !depends_on_tls(&without_tls) {
             with_tls.kind = without_tls.kind;
         }
@@ -302,8 +302,7 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
     })
 }
 
-/// Reads the parameter `name` as a number of seconds. Returns `None` if it is missing or 0, which
-/// both select the default.
+/// Reads the parameter `name` as seconds. Returns `None` (use the default) if it is missing or 0.
 fn seconds(parameters: &Parameters, name: &str) -> Result<Option<Duration>, LockError> {
     let seconds = parameters.number(name)?.filter(|seconds| *seconds > 0);
     Ok(seconds.map(|seconds| Duration::from_secs(seconds.into())))

@@ -12,7 +12,8 @@ use crate::holder::{HeldLock, OpenTie, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// A request to the server. The server takes an advisory lock for each of the request's `names`.
+/// A request to the server. If it has a `names` field, the server takes an advisory lock on each
+/// name.
 #[derive(Serialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub(super) enum Request<'a> {
@@ -110,8 +111,8 @@ impl<'a> Acquire<'a> {
 pub(super) struct Release<'a> {
     pub(super) names: [&'a str; 1],
     pub(super) token: Uuid,
-    /// How long the lock stays held after the release. `None` is only for `ReleaseWithResult`, and
-    /// means: store `result`, but do not release the lock.
+    /// How long the lock stays held after the release. If `None`, the request only stores `result`
+    /// and does not release the lock.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
     #[serde(flatten)]

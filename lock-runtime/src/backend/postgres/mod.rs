@@ -97,7 +97,7 @@ struct Database {
 }
 
 impl Database {
-    /// Returns true if `next_minute` has begun, and then sets it to the following minute.
+    /// Rate-limits an action to once a minute. Returns true if the action may run now.
     fn is_due(&self, next_minute: &AtomicU64) -> bool {
         let minute = self.created.elapsed().as_secs() / 60;
         next_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
@@ -262,8 +262,8 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the `locks` connection. Under overload, the request waits in the backlog,
-    /// unless `backlog` (lock name, maximum wait) is `None`.
+    /// Sends a request on the `locks` connection. If `backlog` (lock name, maximum wait) is set,
+    /// the request may be delayed under overload.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: Request<'_>,
@@ -285,7 +285,8 @@ impl PostgresBackend {
         let (database, request, deadline) = (self.database.clone(), Encoded::from(request), self.deadline(timeout));
         Box::pin(async move {
             let (deadline, mut delay) = (deadline?, if_transient());
-            // Do not repeat a write that may have run: it could hit the next holder or result.
+            // Do not retry a write that may have run: the retry could delete a newer lock or cached
+            // result.
             let policy = |error: &BackendError| delay(error).filter(|_| !is_write || error.applied != Applied::Unknown);
             let batcher = if is_slow { &database.reports } else { &database.locks };
             retry(&deadline, policy, || {

@@ -1,8 +1,8 @@
 //! The connection parameters, from the URL, the service file and the `PG*` variables. The rules are
 //! those of libpq: see "Connection Strings" and "Environment Variables" in the PostgreSQL manual.
 //!
-//! The URL parser of tokio-postgres is not used, because it rejects many of the parameters, and
-//! does not report which ones were left out.
+//! The URL parser of tokio-postgres is not used: it rejects many parameters, and does not report
+//! which parameters the URL omits.
 //!
 //! Errors from this module never quote a parameter's value, because a password with an unescaped
 //! character can end up in any part of the URL.
@@ -110,8 +110,8 @@ const SECURITY_WORDS: &[&str] = &[
     "ssl", "tls", "trust", "verif",
 ];
 
-/// An unknown parameter whose name is at most two typos away from one of these is rejected rather
-/// than ignored, because it may be a misspelt security setting.
+/// An unknown parameter within two typos of one of these names is rejected: it may be a misspelt
+/// security setting.
 const SECURITY_NAMES: &[&str] = &[
     "channel_binding",
     "gssencmode",
@@ -236,8 +236,8 @@ impl Parameters {
     /// Stores a known parameter or an alias. An unknown parameter is rejected if it looks like a
     /// security setting, and ignored otherwise.
     ///
-    /// Errors and logs print `shown`, because `name` may be the tail of a password that contains an
-    /// unescaped `&`.
+    /// Print `shown`, never `name`: in `password=ab&cd=e`, the name `cd` may be part of the
+    /// password.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
         if let Some(name) = known(name) {
             self.set(name, value, source);
@@ -254,9 +254,9 @@ impl Parameters {
         Ok(())
     }
 
-    /// Renames each alias to libpq's name. Fails if one source gives the alias and the name
-    /// different values. Exception: if both values are an `sslmode` that requires TLS, the stricter
-    /// one wins.
+    /// Renames each alias to libpq's name. Fails if the same source, such as the URL, sets both
+    /// names to different values. If both values are `sslmode`s that require TLS, the stricter one
+    /// wins instead.
     fn resolve_aliases(&mut self) -> Result<(), LockError> {
         let strength = |mode: &str| TLS_MODES.iter().position(|known| *known == mode);
         for (alias, name) in ALIASES {
@@ -293,13 +293,13 @@ impl Parameters {
             "sslrootcert",
         ] {
             let value = self.get(name).unwrap_or_default().to_ascii_lowercase();
-            // Skip server settings (`-c name=value`), where text that looks like a password is
-            // valid.
+            // Skip `-c name=value` settings, which may legitimately contain `password=`.
             if name == "options" && value.split_whitespace().any(|word| word.starts_with('-')) {
                 continue;
             }
             let has_login = |text: &str, start| text.split_once(start).is_some_and(|(_, rest)| rest.contains('@'));
-            // Other parameters, such as file paths, may legitimately contain `:` and `@`.
+            // Check only `host` and `dbname` for `user:password@`. A file path, for example, may
+            // contain `:` and `@`.
             let has_bare_login =
                 matches!(name, "host" | "dbname") && value.split(',').any(|entry| has_login(entry, ":"));
             let problem = if value.contains("password=") {

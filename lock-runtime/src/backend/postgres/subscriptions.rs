@@ -15,13 +15,11 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// How often a waiter polls the server, so that it keeps its position in the wait queue. Workers
-/// poll equally often, because a job enqueued in an application's transaction sends no
-/// notification.
+/// How often waiters and workers poll. A waiter polls to keep its place in the wait queue. A worker
+/// polls because jobs enqueued in a user's transaction send no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without a `LISTEN` connection, a worker must poll each lock that its jobs wait for (up to
-/// 1,000). To limit the load, the interval is this value times the number of locks, but at least
-/// `POLL_INTERVAL`.
+/// Without `LISTEN`, a worker polls each lock that it watches. To limit the load, the poll interval
+/// is this value times the number of locks, but at least `POLL_INTERVAL`.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -82,8 +80,8 @@ impl Subscriptions {
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
-    /// Wakes the subscribers of the topic in a `[topic, note]` message. If there is a note, it
-    /// describes an operator's change to jobs, and is logged.
+    /// Handles a `[topic, change]` message: wakes the topic's subscribers, and logs the operator's
+    /// `change` to jobs, if any.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
         if let Some(topic) = self.find(&name) {
@@ -98,8 +96,8 @@ impl Subscriptions {
         self.is_listening.load(Ordering::Acquire)
     }
 
-    /// Records whether a connection is listening, and wakes all subscribers, which may have missed
-    /// a message.
+    /// Records whether a connection is listening. Wakes all subscribers, because they may have
+    /// missed a notification.
     pub(super) fn set_listening(&self, is_listening: bool) {
         self.is_listening.store(is_listening, Ordering::Release);
         let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();

@@ -21,12 +21,10 @@ use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 use crate::options::LockMode;
 
-/// A release may reserve the lock for a waiter, which must then acquire it before the reservation
-/// ends. These are the shortest and the longest reservation; the length depends on the latency.
+/// The shortest and the longest time for which a released lock stays reserved for the next waiter.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
-/// A claim with more keys than this gets a script call of its own, instead of being merged with
-/// other claims. A merged call would run too long, and a script blocks all other clients of the
-/// server.
+/// Claims with more keys than this are not merged into one script call with other claims. The
+/// script would block the server for too long.
 const MAX_MERGED_KEYS: usize = 4;
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -97,8 +95,8 @@ impl RedisBackend {
         }
     }
 
-    /// Runs an acquire script and records its connection in `in_flight`. Returns `None`, with no
-    /// effect, if the keys are on several nodes.
+    /// Runs an acquire script, and records the request in `in_flight`. Returns `None` and changes
+    /// nothing on the server if the keys are on different nodes.
     async fn run_acquire(
         &self,
         claim: &Claim,
@@ -178,8 +176,8 @@ impl RedisBackend {
             self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
-            // Look up the oldest current holder, because the holder that is named in the value of a
-            // shared lock may already have left.
+            // A shared lock's value may name a holder that has already left, so look up the oldest
+            // current holder.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
             return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
         }
@@ -210,9 +208,9 @@ impl RedisBackend {
         let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
-            // The slot is migrating, so the lock and the stream that generates fencing tokens are
-            // on different nodes. Acquire the lock alone here. The token is generated afterwards,
-            // while the lock is held, so that it is larger than the previous holder's.
+            // The slot is migrating, and the lock and the fencing token stream are on different
+            // nodes. Acquire the lock first and generate the token afterwards, so that the token is
+            // larger than the previous holder's.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -236,8 +234,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, a release only reserves the lock for the next waiter. It cannot
-        // grant the lock, because it cannot wait for the replicas.
+        // With `min_replicas`, the previous holder's release only reserves the lock for this
+        // waiter. A grant needs the replicas' confirmation, and a script cannot wait for that.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),

@@ -30,7 +30,7 @@ const KEYS_PER_SCAN: u32 = 100;
 /// a lock.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The record of who force-released a lock is kept for the lock's remaining ttl plus this time.
+/// How long the record of a forced release outlives the lock's remaining ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
 /// Means "every holder". When a lock with several holders is force-released, the record stores this
 /// instead of an owner token.

@@ -3,10 +3,10 @@
 //! All names begin with the manager's namespace, so a Redis user needs permissions for that prefix
 //! only.
 //!
-//! A lock's helper keys have a hash tag that puts them in the lock's slot. This is needed because a
-//! cluster, or a sharded server behind one address, keeps commands in order only within a slot.
+//! A hash tag puts a lock's helper keys in the lock's slot, because sharded servers keep commands
+//! in order only within a slot.
 //!
-//! All locks share one fencing token stream. If keys are sharded, each slot has its own stream.
+//! There is one fencing token stream for all locks, or one per slot if keys are sharded.
 
 use uuid::Uuid;
 
@@ -88,8 +88,7 @@ impl<'a> KeyNames<'a> {
         [self.namespace, RESERVED_PREFIX, "free:", self.without_namespace(lock)].concat()
     }
 
-    /// Returns a new, unique channel name. The server announces one manager's grants on that
-    /// channel.
+    /// Returns a new, unique name for the channel on which the server announces a manager's grants.
     pub(super) fn granted_channel(self) -> String {
         format!("{}:{}", self.name("granted"), Uuid::new_v4())
     }

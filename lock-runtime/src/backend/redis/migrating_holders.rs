@@ -41,8 +41,8 @@ impl RedisBackend {
         if !self.set_holder_expiry(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
-        // Extend the lock again. Between the two steps above, another holder may have reset the
-        // lock's ttl from the holder set, which did not have our new expiry yet.
+        // Extend the lock again. Before our new expiry was stored, another holder may have
+        // shortened the lock's ttl to match the holder set.
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
@@ -72,8 +72,8 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read the value before leaving the holder set. If a new holder acquires the lock after we
-        // leave, it changes the value, so the conditional delete below does not delete its lock.
+        // Read the lock's value before leaving the holder set. A holder that acquires the lock
+        // after we leave changes the value, so the conditional delete below cannot remove its lock.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -100,9 +100,10 @@ impl RedisBackend {
         })
     }
 
-    /// Shortens the lock's ttl to that of its last holder, once the slot has moved.
+    /// After the slot has moved, shortens the lock's ttl so that the lock expires with its last
+    /// holder.
     ///
-    /// Separate commands could undo a concurrent renewal, so this uses the release script. The nil
+    /// Uses the release script, because separate commands could undo a concurrent renewal. The nil
     /// owner token keeps the script from removing a holder.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());

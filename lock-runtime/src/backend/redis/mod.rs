@@ -219,7 +219,8 @@ impl RedisBackend {
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a helper key of the lock `name`. Retries may run the command twice.
+    /// Runs a command on a key stored next to the lock `name`, such as its cached result. Retries
+    /// may run the command twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         let run = || self.0.topology.run_command(name, command, &deadline);
@@ -227,8 +228,8 @@ impl RedisBackend {
     }
 }
 
-/// Takes the reply of a script that uses the wait queue. Returns `None` if the caller must do
-/// without the wait queue: the slot is migrating, or the Redis user lacks a permission.
+/// Turns a permission error into `Ok(None)`, so that the caller falls back to a script without the
+/// wait queue.
 fn unless_forbidden(reply: BackendResult<Option<Value>>) -> BackendResult<Option<Value>> {
     match reply {
         Err(failure) if is_forbidden(&failure) => Ok(None),
@@ -285,7 +286,7 @@ impl Backend for RedisBackend {
             let deadline = self.deadline(timeout)?;
             let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
             let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-            // The source is short, and sending it avoids a retry if the server has not cached it.
+            // Always send this short script's source, to avoid a retry after NOSCRIPT.
             let script = script.always_with_source();
             self.0.topology.run(name, &script, None, &deadline).await.map(drop)
         })
@@ -331,9 +332,8 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, also subscribe to each lock's release channel. A waiter
-                // whose Redis user lacks permission for the wait queue gets no grant message, but
-                // is still woken through that channel.
+                // With `min_replicas`, also subscribe to each lock's release channel. This wakes a
+                // waiter whose Redis user is not allowed to join the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -357,8 +357,8 @@ impl Backend for RedisBackend {
     }
 }
 
-/// A subscription to a lock's release, for a subscriber outside the wait queue. `ready` marks the
-/// lock, so that its release gets published.
+/// Subscribes to a lock's release without joining the wait queue. `ready` marks the lock, so that
+/// the holder publishes its release.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,

@@ -74,8 +74,7 @@ pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     merged.into_command()
 }
 
-/// Writes the value that a claim stores in its lock as one command argument, without building a
-/// `String` first.
+/// Writes a claim's lock value as one command argument, without building a `String`.
 pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
 
 impl ToRedisArgs for TokenArg<'_> {

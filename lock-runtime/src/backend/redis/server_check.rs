@@ -42,7 +42,7 @@ const PROBES: usize = 16;
 /// The ttl of the test keys, in case the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
-/// Connects to every master, which runs the server check (`HealthChecked`) on each of them.
+/// Connects to every master. Opening a connection runs the server check.
 pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<(), LockError> {
     let nodes = topology.masters(deadline).await.map_err(url::into_connect_error)?;
     let results = nodes.iter().map(|node| async move {
@@ -98,8 +98,8 @@ impl HealthChecked {
         // Use keys in the first and the last hash slot to detect a cluster behind a `redis://` URL:
         // a cluster node redirects at least one of them, unless it serves both slots.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // As the test request, renew the keys with an empty owner token, which changes nothing.
-        // Unlike PING, this works for a Redis user with minimal permissions.
+        // Test the server with a renewal, because a restricted Redis user may not be allowed to
+        // PING. The empty owner token makes the renewal a no-op.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -206,9 +206,8 @@ async fn check_scripts_reach_all_keys(
     let mut connection = connection.clone();
     let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // The script should have deleted all test keys. If a later DEL still finds one, that key is on
-    // a server that the script did not reach. The script's own count of deleted keys proves
-    // nothing, because a key may have been evicted, or its SET rejected.
+    // If a DEL still finds a test key, the script did not reach that key's server. Do not rely on
+    // the script's own count, which is also too low after an eviction or a rejected SET.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
@@ -322,8 +321,7 @@ fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // The modulo is needed for Envoy, whose `micros` counts from 1970 instead of from the last full
-    // second.
+    // Envoy counts `micros` from 1970 instead of from the last full second, hence the modulo.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
         .checked_add(Duration::from_micros(micros % 1_000_000))

@@ -1,9 +1,8 @@
 //! Tracks which locks probably have waiters, so that their next acquire respects the wait queue.
 //!
 //! A plain SET ignores the wait queue. That is usually harmless, because a release passes the lock
-//! directly to the next waiter. But the lock is briefly free when `hold_at_least` ends, and when
-//! the setting `turns_for_pollers` frees it for other libraries. Without these hints, a process
-//! that acquires in a loop would take the lock at each of those moments, ahead of the waiters.
+//! directly to the next waiter. But a lock with waiters can be briefly free, for example when
+//! `hold_at_least` ends. A process that acquires in a loop would then overtake the waiters.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -92,11 +92,11 @@ struct Progress {
     /// Makes a shutdown wait for this lease, up to the grace period. Set to `None` when the release
     /// starts or a loss is reported.
     held: Option<TaskTrackerToken>,
-    /// After the grace period, this makes a shutdown wait briefly for the body to be dropped.
-    /// Unlike `held`, it survives a loss, and is set to `None` only when the release starts.
+    /// Makes a shutdown wait briefly after the grace period, so that the body can be dropped. Set
+    /// to `None` when the release starts, but not on a loss.
     unreleased: Option<TaskTrackerToken>,
-    /// If the call runs inside `shield`, this keeps the shielded future running even if its caller
-    /// drops it. Set to `None` together with `held`.
+    /// Keeps an enclosing `shield` running if its caller drops it. Set to `None` together with
+    /// `held`.
     shield: Option<ShieldToken>,
 }
 
@@ -331,8 +331,8 @@ impl LeaseInner {
         self.progress.lock().is_released
     }
 
-    /// Returns the earliest time at which the server may have last granted or renewed the lease:
-    /// the time when that request was sent, minus the allowance for clock drift.
+    /// Returns when the last successful acquire or renewal was sent, minus the allowance for clock
+    /// drift.
     pub(crate) fn last_confirmed(&self) -> BootInstant {
         BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }
@@ -444,7 +444,7 @@ impl LeaseInner {
             // and that must not be reported as a loss.
             return;
         }
-        // A reply after the deadline is too late: the lease is lost already.
+        // A reply that arrives after the deadline cannot revive the lease.
         let is_held = progress.state_at(now) == LeaseState::Held;
         let mut renewed_with_margin = None;
         match reply {
@@ -489,8 +489,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns when the next holder must renew at the latest after a hand-off. A renewal in flight
-    /// extends only the old holder's lease, so the next holder must then renew at once.
+    /// Returns the latest time for the next holder's first renewal. If a renewal is in flight,
+    /// returns `now`, because its reply updates only the old holder's deadline.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress.lock();
         if progress.is_renewing {

@@ -23,8 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The range of the random delay before the worker watches a job's lock again, after the job has
-/// lost the race for that lock.
+/// If another caller takes a job's lock first, the worker waits a random time in this range before
+/// it watches the lock again.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -32,7 +32,7 @@ pub(super) struct WorkerContext {
     pub(super) functions: Functions,
     pub(super) state: WorkerState,
     pub(super) watches: Arc<LockWatches>,
-    /// The functions for which this worker has already warned that it cannot run their jobs.
+    /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
 }
 
@@ -97,9 +97,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum retry delay for a job that could not start for a reason other than a held lock, such
-/// as a backend outage. No lock release will start that job early, so a long delay would leave it
-/// idle well after the outage has ended.
+/// The maximum retry delay for a job that could not start because of an error, such as an outage.
+/// It is short, so that the job starts soon after the outage ends.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
@@ -134,9 +133,8 @@ impl AfterRun {
     /// Reschedules a job whose body did not start, without using up an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // The worker can only watch the lock key that was stored with the job, `job.group`. The
-        // conflict may be on a different key, if the job was enqueued by a version of the
-        // application that computes the key differently.
+        // The worker can only watch `job.group`, the key stored with the job. The conflict may be
+        // on another key if a deploy changed how the key is computed.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
             // The longer the job has waited, the less often it is retried, because each retry
@@ -170,8 +168,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // Deserialization failed in the run, but succeeds now. Count a failed attempt: if the
-            // job were marked unsupported, this worker could lease it again and again.
+            // The arguments failed to deserialize during the run, but deserialize now. Count a
+            // failed attempt, or this worker could lease the job forever.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -211,9 +209,8 @@ impl AfterRun {
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // Postpone the job, because a worker with another version or configuration may accept
-            // the lock option. Once the job is `MAX_UNSUPPORTED_TIME` old, the next arm makes it a
-            // dead letter.
+            // Postpone the job until it is `MAX_UNSUPPORTED_TIME` old: a worker with another
+            // version or configuration may accept the option.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }

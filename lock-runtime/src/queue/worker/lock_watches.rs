@@ -16,15 +16,15 @@ use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
 
-/// The maximum number of locks that a worker watches for a release. A job whose lock is not watched
-/// cannot start early, and waits for its next scheduled attempt.
+/// The maximum number of locks that a worker watches for a release. Jobs for other locks wait for
+/// their next scheduled attempt.
 pub(super) const MAX_WATCHED_LOCKS: usize = 1_000;
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest time between two checks of a watched lock.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A worker's tasks that wait for lock releases, one task for each waiting job. No lock is watched
-/// twice, because jobs that need the same lock run in order, and only the first one is watched.
+/// A worker's tasks that wait for lock releases. Each lock has at most one task, for the first job
+/// that waits for it.
 pub(super) struct LockWatches {
     client: JobStoreClient,
     /// Cancelled when the worker stops. That ends all tasks.

@@ -81,9 +81,9 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// When a body succeeds, the worker starts the next job at once, while it is still releasing
-    /// the finished job's lock and storing its result. The queue counts both jobs as running during
-    /// that time, so it can report up to twice this many running jobs.
+    /// A successful job counts as running until its lock is released and its result is stored. The
+    /// worker starts the next job before that, so the queue can report up to twice this many
+    /// running jobs.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self

@@ -35,9 +35,8 @@ const JOBS_PER_POLL: usize = 100;
 /// The maximum number of concurrent polls. A worker sends more than one only while it has a backlog
 /// of due jobs.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// When the worker is notified of new jobs, it fetches this many of the newest waiting jobs, and
-/// watches for the release of their locks. Older jobs are found by the periodic fetch at
-/// `Poller::next_survey`.
+/// How many of the newest waiting jobs a worker fetches after a notification, to watch their locks.
+/// A periodic fetch finds the older jobs.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -74,8 +73,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     loop {
         let room = poller.room(running.len());
         let next_poll = poller.next_poll(room);
-        // All branches are cancel safe. Polling comes last, so that finished jobs are collected
-        // first and one poll refills all their slots.
+        // All branches are cancel safe. The request for new jobs comes last, so that one request
+        // refills the slots of all finished jobs.
         tokio::select! {
             biased;
             _ = stop.as_mut() => break,
@@ -99,8 +98,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // Wait for the polls that are still in flight. Dropping their replies returns the jobs that
-    // they leased to the queue.
+    // Wait for the polls in flight. Dropping a reply puts its leased jobs back in the queue.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -148,8 +146,8 @@ struct Poller<'a> {
     worker_id: Uuid,
     concurrency: usize,
     in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, BackendResult<PollReply>)>>,
-    /// The total number of jobs that the requests in `in_flight` and `unanswered` ask for. The
-    /// worker keeps room for them.
+    /// The total number of jobs that `in_flight` and `unanswered` ask for. The worker reserves a
+    /// slot for each job.
     requested: usize,
     next: Instant,
     /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
@@ -159,14 +157,14 @@ struct Poller<'a> {
     not_before: Instant,
     /// Selects the upcoming (not yet due) jobs that the next poll lists.
     look_ahead: LookAhead,
-    /// When the worker next lists all jobs that wait for a lock, to watch those locks. The listing
-    /// is periodic, because notifications can be lost.
+    /// When to next list all jobs that wait for a lock. This repeats because notifications can be
+    /// lost.
     next_survey: Instant,
     /// The position of the last job that this worker has checked in the backend's list of
     /// unsupported jobs.
     last_checked: u64,
-    /// Jobs that another worker could not run but this worker can, as (position in the backend's
-    /// list of unsupported jobs, job id). The worker leases them when it has room.
+    /// The jobs in the backend's unsupported list that this worker can run, as (list position, job
+    /// id). The worker leases them when it has room.
     supported: VecDeque<(u64, Uuid)>,
     /// The requests that failed. Each is retried unchanged, so that the reply includes any jobs
     /// that the backend had already leased for the failed request.
@@ -288,8 +286,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client.record_reply();
-        // A reply with all the requested jobs omits the list of upcoming jobs, so a later poll must
-        // ask for the list again.
+        // If the reply is full, the server omits the upcoming jobs. Ask for them again in a later
+        // poll.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -319,8 +317,8 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // This poll has no room for the job. Keep the cursor before the job, or the backend
-            // would conclude that this worker cannot run it.
+            // This poll has no room for this supported job. Keep the cursor before it, or the
+            // backend would conclude that this worker cannot run it.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),
@@ -342,8 +340,8 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Goes through `jobs`, which other workers could not run, and adds those that this worker can
-    /// run to `self.supported`. Each job is checked only once, because the answer cannot change.
+    /// Adds to `self.supported` those `jobs` that this worker can run. Each job is checked only
+    /// once, because the answer cannot change.
     fn check_unsupported(&mut self, jobs: &[UnsupportedJob]) {
         // Polls that overlap can return the same jobs.
         let checked = self.last_checked;
@@ -356,9 +354,8 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. Cancel safe: the background task that receives the reply wraps each job in a
-/// `JobLease`. If this future was dropped, those leases are dropped too, which returns the jobs to
-/// the queue.
+/// Leases jobs. Cancel safe: if this future is dropped, a background task still receives the reply
+/// and returns the jobs to the queue.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
     let owner = Arc::clone(leases);
     let reply = leases.client.request_with(

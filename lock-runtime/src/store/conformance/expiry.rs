@@ -13,11 +13,11 @@ use crate::store::{LockStore, Ownership};
 /// How early a store may expire a lock, to allow for clock resolution and drift. A manager's own
 /// safety margin is larger.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
-/// `(start delay, ttl)` in ms. Each case catches a store that expires locks early:
+/// `(start delay, ttl)` in ms. Each ttl catches one way to expire locks early:
 ///
-/// - 1,450: it rounds the ttl to the nearest second.
-/// - 3,990: it rounds the ttl down (long enough to show even on etcd, which expires late).
-/// - 2,000: it truncates the current time to whole seconds.
+/// - 1,450: rounding the ttl to the nearest second.
+/// - 3,990: rounding the ttl down. The ttl is long because etcd expires locks late.
+/// - 2,000: truncating the current time to whole seconds.
 const CASES: [(u64, u64); 5] = [(0, 1_450), (0, 3_990), (0, 2_000), (333, 2_000), (667, 2_000)];
 
 pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict {
@@ -62,7 +62,7 @@ pub(super) async fn renew_extends_the_lock(subject: &Subject<impl LockStore>) ->
     try_join_all(CASES.map(case)).await.map(drop)
 }
 
-/// Catches a store that ignores the ttl, and uses a fixed one that the other rules tolerate.
+/// Catches a store that ignores the requested ttl and always uses a fixed one.
 pub(super) async fn a_long_ttl_outlasts_a_short_one(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key } = subject;
     let (acquired, renewed) = (format!("{key}-acquired"), format!("{key}-renewed"));

@@ -68,9 +68,10 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 /// same store. The keys begin with `conformance-` and a random part, so several runs can share a
 /// store.
 ///
-/// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A slow or
-/// busy machine does not fail a correct store, but can hide a race or an early expiry. The suite
-/// does not restart the store, and does not wait to see whether a long ttl is cut short.
+/// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A correct
+/// store passes even on a slow or busy machine, but the suite may then miss a race or an early
+/// expiry. The suite does not restart the store, and does not wait to see whether a long ttl is cut
+/// short.
 ///
 /// # Errors
 ///

@@ -10,7 +10,7 @@ use super::subject::{LONG_TTL, Subject, Verdict, ensure, ensure_larger, expect, 
 use crate::mutex::Mutex;
 use crate::store::{LockStore, Ownership};
 
-/// How long each rule keeps trying.
+/// How long each test repeats its race.
 const DURATION: Duration = Duration::from_secs(3);
 const MAX_ROUNDS: usize = 100;
 const RACERS: usize = 4;

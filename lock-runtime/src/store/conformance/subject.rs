@@ -10,10 +10,10 @@ use uuid::Uuid;
 use crate::fence::Fence;
 use crate::store::{LockStore, Ownership, StoreError};
 
-/// The error says how the rule was broken.
+/// The result of checking a conformance rule. `Err` describes the violation.
 pub(super) type Verdict<T = ()> = Result<T, String>;
 
-/// A ttl that outlasts every rule.
+/// Long enough that no lock expires during a conformance test.
 pub(super) const LONG_TTL: Duration = Duration::from_secs(300);
 pub(super) const SHORT_TTL: Duration = Duration::from_secs(1);
 /// How long a lock may outlive its ttl.
@@ -109,7 +109,7 @@ impl<S: LockStore> Client<S> {
         Ok((token, fence.ok_or("`try_acquire` returned `None` for a free lock")?))
     }
 
-    /// Releases the lock, and fails unless `token` held it.
+    /// Releases the lock. Fails if `token` was not the holder.
     pub(super) async fn release_held(&self, key: &str, token: &str) -> Verdict {
         let reply = self.release(key, token).await?;
         expect(reply, Ownership::Held, "`release` by the holder")

@@ -102,7 +102,6 @@ impl JobTable {
         waiting.collect()
     }
 
-    /// Ends all expired job leases.
     fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
             let Some(job) = self.jobs.get_mut(&id) else {

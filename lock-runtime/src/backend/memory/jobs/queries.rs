@@ -23,7 +23,6 @@ impl JobTable {
         JobCounts { counts, now }
     }
 
-    /// Moves the jobs that have become due from `delayed` to `due`.
     fn update_due(&mut self, now: u64) {
         while let Some(place) = self.delayed.first().filter(|(due, _)| *due <= now).copied() {
             self.delayed.remove(&place);

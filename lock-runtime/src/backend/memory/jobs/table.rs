@@ -32,11 +32,11 @@ pub(super) struct JobTable {
     /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
     pub(super) running: Order,
-    /// The jobs that no worker could run so far. The map key is the job's position: the Unix
-    /// microseconds at which it became unsupported, made unique.
+    /// The jobs that no worker could run so far, by position. A position is a unique timestamp
+    /// (Unix microseconds) of when the job became unsupported.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
-    /// The last position given to an unsupported job. Workers use positions as a cursor, so they
-    /// must increase even if the clock is set back.
+    /// The last position given to an unsupported job. Positions must increase even if the clock is
+    /// set back, or workers would skip jobs.
     pub(super) last_position: u64,
     /// For each worker: the position of the last unsupported job that it has checked, and the time
     /// of its last request.
@@ -50,9 +50,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// The notifications that the current operation has collected. They are sent after the table's
-    /// mutex is released, because waking a task runs executor code, which should not run under the
-    /// mutex.
+    /// The current operation's notifications. They are sent after the table is unlocked, so that
+    /// wakers do not run under the mutex.
     pub(super) notifications: Notifications,
 }
 
@@ -184,8 +183,8 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group (the jobs with the same lock key). The job has probably just
-    /// released the lock, so a successor that waits for the lock can be leased at once.
+    /// Removes a job from its group (the jobs with the same lock key). If the next job is waiting
+    /// for the lock, it can be leased at once, because the lock is probably free now.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -205,8 +204,8 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Let a worker lease the job now, but postpone its due time. For a job that is not due
-            // yet, the worker tries the lock once instead of waiting for it.
+            // Let a worker lease the job now, but postpone the due time. The job then counts as
+            // early, so the worker tries the lock only once instead of waiting.
             self.due.remove(&(job.due, next));
             self.delayed.remove(&(job.due, next));
             job.due = job.due.max(now.saturating_add(millis(job.delay)));

@@ -261,8 +261,7 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
     Ok((roots, named))
 }
 
-/// Verifies the server's certificate, and the handshake signature that proves that the server owns
-/// it.
+/// Verifies the server's certificate and handshake signature.
 #[derive(Debug)]
 struct Verifier {
     /// If this is `None`, every certificate is accepted.

@@ -94,8 +94,8 @@ impl SharedConfig {
         };
         // Servers require this protocol name with `sslnegotiation=direct`.
         config.alpn_protocols = vec![b"postgresql".to_vec()];
-        // A resumed session skips the certificate check, and rustls could resume another host's
-        // session (see `for_host`).
+        // Resuming a session skips the certificate check. That is unsafe here, because `for_host`
+        // may give different hosts the same server name.
         config.resumption = Resumption::disabled();
         Ok(Self { config, verifier })
     }
@@ -188,7 +188,7 @@ impl Verifier {
             (Err(_), Some(old)) if old.tbs_certificate.extensions.is_none() => return self.verify_directly(old, now),
             (Err(error), _) => return Err(error),
         };
-        // If the user has configured the server's own certificate as a root, it needs no issuer.
+        // A server certificate that the user has configured as a root needs no issuer.
         if let Some(root) = &certificate
             && self.named.contains(server)
             && (is_authority(root) || root.tbs_certificate.subject == root.tbs_certificate.issuer)

@@ -42,7 +42,8 @@ BEGIN
 END $$;
 
 -- Makes the group's oldest job the next to run. Returns false if the group is empty or already has
--- a next job. With `try_at`, the job may start early, from that time on, if its lock is free.
+-- a next job. If `try_at` is set, the job may start as early as `try_at`, provided its lock is
+-- free.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -54,8 +55,7 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Counts a newly stored job. Wakes the workers if the job's group had no next job to run and now
--- has one.
+-- Counts a new job. Wakes the workers if this gives the job's group a job to run.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -277,8 +277,8 @@ BEGIN
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
-      -- The lease's expiry was counted as an attempt. Undo that, because 'postponed' shows that the
-      -- body never started.
+      -- 'postponed' means that the body never started, so undo the attempt that was counted when
+      -- the job lease expired.
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
@@ -300,8 +300,8 @@ BEGIN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
-    -- A worker scans unsupported jobs by `state_at` and resumes where it stopped. So `state_at`
-    -- must increase, even if the clock was set back.
+    -- Workers use `state_at` as a cursor over unsupported jobs. It must increase even if the clock
+    -- was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
@@ -328,9 +328,8 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- Counts the jobs in each state. If 10,000 or more jobs are due (or delayed), their number is
--- derived from the namespace's total instead of by a scan. The function is STABLE, so that all its
--- queries share one snapshot.
+-- Counts the jobs in each state. To avoid a long scan, a due or delayed count of 10,000 or more is
+-- derived from the namespace's total. STABLE makes all queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE

@@ -73,9 +73,8 @@ BEGIN
       'check that the transaction begins inside the locked body and uses the same database as the locks', lease_fence
         USING ERRCODE = 'DL001';
   END IF;
-  -- Also take an advisory lock, so that `open_tie` can find this session in `pg_locks`, which does
-  -- not show row locks. The server's lock table is small, so all ties after a transaction's first
-  -- 16 share advisory lock 0.
+  -- `pg_locks` does not show row locks, so take an advisory lock that lets `open_tie` find this
+  -- session. After 16 ties, a transaction reuses lock 0 to avoid filling the server's lock table.
   PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
     pg_try_advisory_xact_lock_shared(1819239277,
       CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
@@ -91,22 +90,22 @@ BEGIN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text,
       true);
   END IF;
-  -- A client that is paused while it receives a large query result does not count as idle, so limit
-  -- that case with a TCP timeout.
+  -- The idle timeout does not cover a client that is paused while receiving a large result, so also
+  -- set a TCP timeout.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
 END $$;
 
--- Returns when a holder's lease ends or ended. In a released row, `ttl_ms` is how long the row
--- outlives the lease (for `hold_at_least`).
+-- Returns when a holder's lease ends or ended. `hold_at_least` can keep a row after its release;
+-- `ttl_ms` then stores that extra time.
 CREATE OR REPLACE FUNCTION distributed_lock.lease_end(
   is_released boolean, until timestamptz, ttl_ms bigint)
 RETURNS timestamptz LANGUAGE sql STABLE
 AS $$ SELECT CASE WHEN is_released THEN until - distributed_lock.from_ms(ttl_ms) ELSE until END $$;
 
 -- Finds a tied transaction that is still open although its lease on this lock has ended. Returns
--- its pid, the holder, and the time since the lease ended, or NULL if there is none. The pid is
--- NULL if it is not certain.
+-- {pid, value, overdue_ms}, or NULL if there is none. `pid` is null if the session cannot be
+-- identified.
 CREATE OR REPLACE FUNCTION distributed_lock.open_tie(lock_name text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -128,8 +127,8 @@ BEGIN
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
     CONTINUE WHEN pids IS NULL;
     IF own_pids IS NULL THEN
-      -- Advisory lock 0 is shared, so `pids` may be tied to other leases. Ask `is_tied`, but take
-      -- its advisory lock first: it returns true if that lock is busy.
+      -- Advisory lock 0 is shared, so `pids` may be tied to other leases. Check with `is_tied`, but
+      -- first take the advisory lock that it needs: if that lock is busy, `is_tied` assumes a tie.
       CONTINUE WHEN NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name));
       CONTINUE WHEN NOT is_tied(lock_name, ended.token);
       -- If there are several pids, pick the one whose transaction locked the row (`xmax`). None
@@ -143,9 +142,9 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns how long a silent waiter keeps its position once the lock is free: three 500 ms polls,
--- plus a margin for latency. The margin is in whole seconds, so that jitter does not cause updates
--- of the waiter's row.
+-- Returns how long a waiter that stops polling keeps its position once the lock is free: three 500
+-- ms polls plus a latency margin. The margin is in whole seconds, so that jitter does not rewrite
+-- the waiter's row.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -196,8 +195,8 @@ DECLARE
   held record;
   ahead record;
 BEGIN
-  -- Fast path: a reader may join other readers if nobody is waiting. One holder's mode is enough to
-  -- check, because all holders have the same mode.
+  -- Fast path: a reader may join other readers if nobody is waiting. All holders have the same
+  -- mode, so check only one.
   IF request->>'mode' = 'shared' THEN
     IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared'
       AND NOT EXISTS (SELECT FROM waiters(lock_name))
@@ -210,7 +209,7 @@ BEGIN
     bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end,
     bool_or(is_released OR until <= clock) AS has_ended
   INTO held FROM holders(lock_name);
-  -- The claim can overtake earlier waiters only if the lock has room for them too.
+  -- The claim can overtake earlier waiters only if they could all hold the lock together with it.
   SELECT count(*), bool_or(mode <> request->>'mode'
     OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
@@ -246,9 +245,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, cloc
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
--- Adds the claim to a lock's wait queue, or updates its row and keeps its position. To avoid
--- needless writes, the comparison ignores the timestamp in `value`, which changes with each
--- request.
+-- Adds the claim to a lock's wait queue. If the claim is already there, it keeps its position. Its
+-- row is not rewritten if only the timestamp in `value` has changed.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -361,8 +359,8 @@ BEGIN
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  -- A search was slow, so advance the horizon past the deleted rows. This is done only on a grant,
-  -- so that a waiter's polls write nothing.
+  -- After a slow search, advance the horizon past the deleted rows. Only grants do this, so that
+  -- polls write nothing.
   IF slow IS NOT NULL THEN
     reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock))
       FROM unnest(slow) each_name));
@@ -393,8 +391,8 @@ BEGIN
     SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
     FROM jsonb_array_elements(request->'leases') l
   LOOP
-    -- Try a plain UPDATE first, because SKIP LOCKED writes an extra WAL record. `xmax = 0` means
-    -- that the row is not locked.
+    -- Use SKIP LOCKED only if the row may be locked (`xmax` is not 0), because it writes an extra
+    -- WAL record.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
@@ -439,16 +437,16 @@ DECLARE
   own uuid := request->>'token';
   keep_ms bigint := request->'keep_ms';
 BEGIN
-  -- Use SKIP LOCKED to avoid a deadlock: the holder's own tied transaction may have locked the row
-  -- and be waiting for this release.
+  -- Use SKIP LOCKED to avoid a deadlock. The holder's tied transaction may hold the row lock while
+  -- the holder waits for this release.
   DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true, ttl_ms = keep_ms
     WHERE name = lock_name AND token = own AND until > clock;
-    -- Delete the row now, in case the DELETE above skipped it during a renewal. PERFORM overwrites
-    -- FOUND; `WHERE FOUND` keeps the UPDATE's value.
+    -- The DELETE above skips a row that a renewal has locked, so try again. Without `WHERE FOUND`,
+    -- PERFORM would always set FOUND to true.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -551,8 +549,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Caches the result of a call, and releases the lock unless `keep_ms` is null. If the claim has
--- lost the lock, only checks whether this result is already cached.
+-- Caches a call's result, and releases the lock unless `keep_ms` is null. If the lock was lost,
+-- changes nothing and returns whether this result is already cached.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

@@ -23,8 +23,8 @@ BEGIN
   END IF;
 END $$;
 
--- Sets the search path and planner options for the session, or for the transaction if `is_local`. A
--- client without a pooler calls it once per connection.
+-- Sets the search path and planner options. They apply to the current transaction if `is_local` is
+-- true, and otherwise to the session.
 CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean)
 RETURNS text LANGUAGE sql AS $$
   SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local),
@@ -34,10 +34,11 @@ RETURNS text LANGUAGE sql AS $$
     set_config('distributed_lock.is_configured', 'on', is_local))
 $$;
 
--- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in
--- that order. The parameters after `batch` repeat its contents. The procedure falls back to `run`
--- if there is a waiter, job, tie or other holder. It uses as few expressions as it can, because
--- PL/pgSQL prepares each one again in every transaction.
+-- A fast path of `run` for a batch with one lock: a release, an exclusive acquire, or both in that
+-- order. Falls back to `run` if the lock has a waiter, job, tie or other holder.
+--
+-- The other parameters repeat the contents of `batch`. Keep the number of expressions low: PL/pgSQL
+-- prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
   acquirer_value text, lease_ms bigint)
@@ -72,7 +73,8 @@ BEGIN
       WHERE CASE WHEN released IS NOT NULL THEN true
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
-        -- After a slow search, fall back to `run`, which moves the horizon.
+        -- A slow search suggests many deleted rows. Fall back to `run`, which moves the horizon
+        -- past them.
         ELSE NOT is_slow_search(started) END
       RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
         || '}]]', flush_commit() INTO replies, ignored;
@@ -153,8 +155,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE
     set_config('client_min_messages', 'warning', true))
 $$;
 
--- Runs the requests of a batch. The settings force index scans, because a plan is often cached
--- while the tables are empty and reused when they are large.
+-- Runs a batch of requests. The `SET` clauses force index scans, because a plan cached for empty
+-- tables is reused when they are large.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
 SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s'
 SET plan_cache_mode = force_generic_plan
@@ -167,9 +169,8 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
-  -- Take an advisory lock for each lock name, so that requests for the same name run one at a time.
-  -- Unlike row locks, advisory locks write nothing. This branch is a shortcut for one or two
-  -- requests with a single name.
+  -- Serialize the requests for each lock name with an advisory lock, which unlike a row lock writes
+  -- nothing. The first branch is a fast path for up to two requests on one name.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN
@@ -190,8 +191,8 @@ BEGIN
     -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
     -- it is granted.
     clock := clock_timestamp();
-    -- A refused acquire, or a release that frees the lock at once, needs no disk flush. Losing it
-    -- in a crash is safe: the waiter polls again, or the lease expires.
+    -- Skip the disk flush for a refused acquire and for an immediate release. If a crash undoes
+    -- them, the waiter polls again or the lease expires.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);

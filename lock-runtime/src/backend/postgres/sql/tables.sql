@@ -15,8 +15,8 @@ BEGIN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  -- Treat a missing sequence as a first install. An empty `version` table would not prove that,
-  -- because a schema-only restore also leaves it empty.
+  -- Detect a first install by the missing sequence. The `version` table is no indicator: it is also
+  -- empty after a schema-only restore.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
@@ -114,16 +114,16 @@ BEGIN
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- Each holder and waiter row has an increasing number (`holder.fence`, `waiter.number`). All of a
-  -- lock's rows below its horizon have been deleted, so searches start at the horizon. They thus
-  -- skip the deleted rows that VACUUM cannot remove while a session holds an old snapshot.
+  -- VACUUM cannot remove deleted rows while a session holds an old snapshot. To skip those rows, a
+  -- search starts at the lock's horizon: no live row of the lock has a lower `holder.fence` or
+  -- `waiter.number`.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
     ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0,
       ADD ttl interval NOT NULL DEFAULT '1500 ms';
-    -- Index the expression `name || ''` instead of `name`, so that each query chooses its index:
-    -- `name || '' = …` can use only these indexes, and `name = …` only the primary key.
+    -- Index `name || ''` instead of `name`, so that a query can force the planner's choice:
+    -- `name || '' = …` uses these indexes, and `name = …` uses the primary key.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
   END IF;

@@ -1,8 +1,8 @@
 //! Sends concurrent requests as one pipeline.
 //!
-//! Under load, this saves a socket write per request. It also saves server time: the acquires of a
-//! batch share one XADD per fencing token stream, and its deletes share one script call. A pipeline
-//! is sent without waiting for the replies to the previous one.
+//! Under load, this saves a socket write per request. It also saves server time, because acquires
+//! can share one XADD, and deletes can share one script call. A pipeline is sent without waiting
+//! for the replies to the previous one.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -35,8 +35,8 @@ const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// Acquires a lock with `set`, which is `SET key value NX GET PX ttl`. Returns the SET reply, a
-    /// [fencing token](reply::id_to_number) from `stream`, and optionally the PTTL reply.
+    /// Runs `set`, which is `SET key value NX GET PX ttl`. Returns its reply, a
+    /// [fencing token](reply::id_to_number) from `stream`, and optionally the lock's PTTL.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
@@ -216,8 +216,8 @@ async fn run(
                 },
             }
         }
-        // Also poll the batches in flight here. While requests keep arriving, the loop above is
-        // skipped, so their replies would never be delivered.
+        // Deliver the replies of finished batches here too, because the loop above never runs while
+        // requests keep arriving.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
@@ -416,8 +416,8 @@ impl Batch {
             // Trim per-slot streams (names ending in '}') to zero entries. Trimming is slower, but
             // saves memory, because there are many of these streams.
             let kept = if stream.ends_with('}') { "0" } else { "1" };
-            // NOMKSTREAM: only a script may create the stream, because the first id must exceed all
-            // fencing tokens issued before.
+            // NOMKSTREAM: only a script may create the stream, because it must start above all
+            // earlier fencing tokens.
             let xadd = ("XADD", &*stream, "NOMKSTREAM", "MAXLEN", "~", kept, "*", "f", "");
             commands.add_command(command(xadd));
         }

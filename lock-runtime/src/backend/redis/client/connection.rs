@@ -134,9 +134,8 @@ impl Connection {
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         let again = match self.send(call.by_hash(), call.merge, call.sheddable, deadline).await {
             Err(CommandError::NoScript) => call.with_source(),
-            // The batcher may have merged this call with others into one script call. The server
-            // rejects that whole call if the user may not access one of its keys, so retry this
-            // call unmerged.
+            // The batcher may have merged this call with others, and one forbidden key fails them
+            // all. Retry this call alone.
             Err(CommandError::Other(failure)) if call.merge.is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };

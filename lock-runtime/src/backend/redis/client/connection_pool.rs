@@ -6,9 +6,9 @@
 //! While that connection is still opening, or is broken, requests use the background connection
 //! instead of waiting.
 //!
-//! When replies stop, either the connection is dead or the server is slow. To find out which, a
-//! second connection probes the server. If only the probe gets a reply, the requests on the stalled
-//! connection fail and their callers retry. Otherwise the stalled connection is kept.
+//! When replies stop, a second connection probes the server. If only the probe gets a reply, the
+//! first connection is dead: its requests fail, and their callers retry. Otherwise the server may
+//! just be slow, so the connection is kept.
 //!
 //! The `redis` crate's `ConnectionManager` is not used: it does not reconnect after timeouts, and
 //! while a server is down, its commands wait up to 9.4 s for a new connection regardless of the
@@ -45,11 +45,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime. The cause may
-/// be that the runtime's thread is blocked, in which case an immediate reconnect would fail too.
+/// The delay before reopening a failed or stalled connection on a caller's runtime. If that
+/// runtime's thread is blocked, an immediate reconnect would fail too.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Once this many runtimes are tracked, those without an open connection are removed, because they
-/// may have shut down.
+/// When the pool tracks this many runtimes, it forgets those that have no open connection.
 const SWEEP_THRESHOLD: usize = 64;
 
 #[derive(Clone)]
@@ -141,8 +140,8 @@ impl Connections {
         connected.map_err(|_| self.0.connect_timeout())?
     }
 
-    /// Returns the calling runtime's connection, if it is usable. A runtime's fifth request starts
-    /// opening that connection in the background.
+    /// Returns the calling runtime's connection, if it is usable. The connection is opened in the
+    /// background on the runtime's fifth request.
     fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
         let caller = Handle::try_current().ok()?;
         if caller.id() == background.handle().id() {

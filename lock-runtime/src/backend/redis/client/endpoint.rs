@@ -25,17 +25,15 @@ use crate::background::runtime::boxed;
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial backoff before retrying a rejected login. It doubles on each retry. Each retry calls
-/// the `credentials` callback again, because during a password rotation the callback may return the
-/// new password slightly after the server starts to require it.
+/// The initial backoff before retrying a rejected login. During a password rotation, the
+/// `credentials` callback may briefly return the old password.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A new connection for commands. It closes once all of these fields are dropped.
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Shows whether the socket's I/O task is still running: this reference can be upgraded only
-    /// until the task ends.
+    /// Can be upgraded only while the socket's I/O task is running.
     pub(crate) driver: Weak<()>,
 }
 
@@ -204,7 +202,7 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // If the address did not come from the URL, the error says where it came from.
+        // Tell the user if the address came from the sentinels or the cluster.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),

@@ -31,8 +31,8 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
     }
 }
 
-/// Returns advice if `error` was caused by TLS. This can happen on an open connection: a server
-/// that rejects the client's certificate reports this only after the handshake, on the first read.
+/// Returns advice if TLS caused `error`. Even an open connection can fail with a TLS error: the
+/// server may reject the client's certificate after the handshake.
 fn tls_advice(error: &RedisError) -> Option<&'static str> {
     // The `redis` crate wraps stream errors in this type.
     let inner = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
@@ -51,7 +51,7 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
 }
 
 /// Returns true if the server permanently rejected the request without applying it, for example
-/// because of a missing permission. A request that needs fewer keys or commands may still succeed.
+/// because of a missing permission.
 pub(crate) fn is_forbidden(failure: &BackendError) -> bool {
     failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }
@@ -159,9 +159,8 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unknown error code was applied. If one of our
-/// scripts raised the error, nothing was applied, because they undo their writes first. Any other
-/// error may come from a proxy that had already forwarded the command, so the outcome is unknown.
+/// Decides whether a command with an unknown error code was applied. Our scripts undo their writes
+/// before they fail. But a proxy may report an error after it has forwarded the command.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

@@ -30,9 +30,8 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns a hash tag of six octal digits that maps to `slot`.
 ///
-/// A CRC is linear under XOR, so XORing a tag's digits with `DIGITS[i]` flips exactly bit `i` of
-/// its slot. This function starts from the tag `000000`, and flips each bit in which that tag's
-/// slot differs from `slot`.
+/// A CRC is linear, so XORing a tag with `DIGITS[i]` flips only bit `i` of the tag's slot. Starting
+/// from the tag `000000`, this function flips bits until the slot equals `slot`.
 pub(crate) fn tag_of(slot: u16) -> String {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;

@@ -156,8 +156,8 @@ impl Sentinels {
     }
 
     fn record_failover(&self) {
-        // Increment `failover_epoch` first, which invalidates the connections to the old master.
-        // The requests that a change of `data_loss_epoch` triggers then go to the new master.
+        // Increment `failover_epoch` first, to invalidate the connections to the old master.
+        // Changing `data_loss_epoch` triggers requests, which must reach the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
     }
@@ -171,7 +171,6 @@ impl ServerLocator for SentinelLocator {
             let endpoint = self.0.master.with_address(&host, port, NamedBy::Sentinels);
             let before = self.0.current.lock().replace((host.clone(), port));
             if before.is_some_and(|before| before != (host, port)) {
-                // The master has changed, so invalidate the connections to the old one.
                 self.0.record_failover();
             }
             Ok(endpoint)
@@ -241,9 +240,9 @@ async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
             {
                 let mut messages = connection.on_message();
                 loop {
-                    // Look up the master after each message, and also once before the first,
-                    // because a failover may have happened before the subscription. Messages are
-                    // not filtered by service, because an extra lookup is harmless.
+                    // Check the master before waiting for a message, because a failover may have
+                    // happened before the subscription. A message about another service only causes
+                    // a harmless extra check.
                     match sentinels.upgrade() {
                         Some(sentinels) => sentinels.check_master().await,
                         None => return,

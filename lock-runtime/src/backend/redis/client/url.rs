@@ -128,8 +128,8 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// A sentinel's endpoints, one for each login that it may accept, in the order in which to try
-/// them. There is at least one, and all have the same address.
+/// One endpoint for each login that a sentinel may accept, in the order to try. Never empty. All
+/// endpoints have the same address.
 pub(crate) type Sentinel = Vec<Endpoint>;
 
 /// Creates the endpoints for a sentinel and for its master. The master's endpoint has a placeholder
@@ -163,7 +163,7 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
         credentials: None,
         ..master.clone()
     }];
-    // A sentinel without its own password in the URL may accept the master's.
+    // If the URL has no sentinel password, also try the master's login.
     if !has_own_password && (master.credentials.is_some() || master.login.password().is_some()) {
         let mut as_master = master.clone();
         as_master.login = as_master.login.set_db(0);

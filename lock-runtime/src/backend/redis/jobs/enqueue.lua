@@ -9,8 +9,8 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Only the HSET changes anything. The no-ops before it check that the server has free memory (the
--- first ZADD), and that the Redis user may run the commands that the job scripts need.
+-- Before the HSET, no-op commands check the Redis user's permissions for the job scripts. The first
+-- ZADD also fails if the server is out of memory.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

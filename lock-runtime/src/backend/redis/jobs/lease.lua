@@ -14,7 +14,7 @@
 --   16...  the ids of those jobs, then one lease token for each job that may be leased
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
--- repair (repair.lua), the number of lost jobs follows. The list elements are:
+-- repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
 --   leased       {id, token, group, payload, tried, attempts, delay, early, age}
 --   upcoming     {id, group}
 --   unsupported  {id, position, payload}

@@ -1,13 +1,16 @@
--- The prelude of every job store script: keys, clock and common functions. A group is the jobs that
--- need the same lock. A job is unsupported if a worker lacks its function or cannot deserialize its
+-- The prelude of every job store script: keys, clock and common functions. Jobs that need the same
+-- lock form a group. A job is unsupported if a worker lacks its function or cannot deserialize its
 -- arguments.
 --
 -- KEYS, all in one slot:
--- - `calls` (hash): id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1:
---   waits for its lock), previous (id of the job before it in its group; none for the first),
---   stalls (leases that expired before the body was started); if running: token, worker, leased
---   (time), lease (ms), started; if dead: cause, died (time); if unsupported: unsupported (cause);
---   error
+-- - `calls` (hash): id -> JSON record with these fields:
+--   - group, stored, due, delay, attempts, tried, error
+--   - for_lock: 1 if the job waits for its lock
+--   - previous: id of the preceding job in the group, if any
+--   - stalls: number of leases that expired before the body started
+--   - if running: token, worker, leased (time), lease (ms), started
+--   - if dead: cause, died (time)
+--   - if unsupported: unsupported (cause)
 -- - `payloads` (hash): id -> payload
 -- - `groups` (hash): group -> id of its last job
 -- - `nexts` (hash): id -> id of the next job in its group
@@ -24,7 +27,7 @@
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
 -- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
 -- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
--- cjson writes numbers of up to 14 digits exactly.
+-- They fit in cjson's precision of 14 digits.
 --
 -- A script applies either all of its writes or none. It reads first, and only its first write can
 -- fail, in which case the script returns that error.
@@ -41,8 +44,8 @@ local clock = redis.call('TIME')
 local now_exactly = clock[1] * 1000 + clock[2] / 1000
 local now = math.floor(now_exactly)
 
--- Runs a command and returns its error, if any. Use it for the first write of a script: before
--- Redis 7.0, redis.call would lose the error code.
+-- Runs a command and returns its error, if any. Use this for a script's first write, because
+-- redis.call loses the error code before Redis 7.0.
 local function refused(...)
   local reply = redis.pcall(...)
   return type(reply) == 'table' and reply.err and reply
@@ -164,8 +167,8 @@ local function leave(id, record, how)
   local next_record = read(after)
   local at = next_record.due
   if next_record.for_lock == 1 then
-    -- The lock was probably just released, so let a worker lease the next job now. Postpone the
-    -- job's due time, so that the worker tries the lock once instead of waiting for it.
+    -- The lock was probably just released, so offer the next job now. Keep its due time in the
+    -- future: a worker waits for a due job's lock, but tries an early job's lock only once.
     next_record.due = math.max(next_record.due, now + next_record.delay)
     redis.call('ZADD', PENDING, next_record.due, after)
     at = now

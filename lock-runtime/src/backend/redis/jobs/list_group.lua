@@ -1,8 +1,8 @@
 -- Lists the first jobs of a group. ARGV from 3 on: group, limit, cursor, count.
 --
--- GROUPS names only the last job of a group, so this script walks back from there to the first job,
--- and counts the jobs on the way. A script blocks the server, so one call walks at most MAX_WALKED
--- jobs, and then returns {count, cursor}. The client passes both to the next call.
+-- GROUPS stores only a group's last job, so the script walks backwards and counts the jobs. To
+-- avoid blocking the server, it stops after MAX_WALKED jobs and returns {count, cursor} for the
+-- next call.
 --
 -- Once the walk reaches the first job, the script returns {count, jobs}. Each job is {id, the
 -- result of `describe`}.

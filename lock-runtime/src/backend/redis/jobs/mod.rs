@@ -68,11 +68,11 @@ pub(super) struct RedisJobStore {
     /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
     /// keys.
     channel: String,
-    /// The id under which this store repairs. The server lets one id repair at a time, so reusing
-    /// the id lets a new task resume an interrupted repair at once.
+    /// Identifies this store during a repair. Only one id may repair at a time. All of the store's
+    /// tasks share this id, so that a new task can resume an interrupted repair at once.
     repair_id: Uuid,
-    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs, so
-    /// callers wait for the repair by locking it.
+    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs. To
+    /// wait for the repair, lock the mutex.
     repair_failure: Arc<Mutex<Option<BackendError>>>,
 }
 
@@ -151,9 +151,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The script cannot run while the slot is migrating, so read the one key that it
-                // needs directly. An annotated call whose lock has no unfinished jobs can then
-                // still run during the migration.
+                // The script cannot run while the slot is migrating. Read `groups` directly, so
+                // that the migration does not block annotated calls.
                 None => {
                     let get = command(("HGET", groups, group));
                     self.servers.run_command(groups, &get, &deadline).await?

@@ -47,9 +47,9 @@ local function total_size()
   return total
 end
 
--- Returns the phases of a repair. Each phase scans a key and calls `visit` for every entry (a field
--- and its value, or a member and its score). `visit` must be idempotent, and may return a list of
--- arguments with which it is called again.
+-- Returns the phases of a repair. Each phase scans a hash or sorted set, and calls `visit` for
+-- every entry. `visit` must be idempotent. If it returns a list, it is called again with those
+-- arguments.
 local function phases(progress)
   -- Returns a job's record. If the record was evicted, creates a dead letter in its place. The dead
   -- letter is small, to avoid more evictions.
@@ -84,9 +84,9 @@ local function phases(progress)
     end
   end
 
-  -- Restores the group and time of death of an evicted job, then continues with the previous job.
-  -- Each earlier job gets a time 1 microsecond earlier, so that the dead letters are retried in
-  -- their original order.
+  -- Adds an evicted job to the dead letters, and returns the arguments for the previous job in
+  -- `group`. Each time of death is backdated by `behind` microseconds, so that the dead letters are
+  -- retried in their original order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -98,8 +98,7 @@ local function phases(progress)
     end
   end
 
-  -- Deletes an orphaned LEASES entry, which would otherwise stay forever. Example: the token of an
-  -- evicted job.
+  -- Deletes an orphaned LEASES entry, such as the token of an evicted job.
   local function check_lease(token, id)
     local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token)
       or (read(id) or {}).token == token
@@ -189,8 +188,7 @@ local function repair_step(progress)
         table.insert(progress.entries, {found[i], phase.needs_values and found[i + 1] or nil})
       end
     else
-      -- Prefer UNLINK, because DEL blocks the server while it frees memory. Not every user has
-      -- permission for UNLINK.
+      -- DEL blocks the server while it frees memory, so use it only if UNLINK is not permitted.
       if phase.then_delete and refused('UNLINK', unpack(phase.then_delete)) then
         redis.call('DEL', unpack(phase.then_delete))
       end
@@ -200,11 +198,11 @@ local function repair_step(progress)
   return false
 end
 
--- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary
--- operations pass nil as the `client` id: they may start a repair, but never continue one.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. If `client` is
+-- nil, the call may start a repair but not continue one.
 --
--- Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING (a
--- step ran, and more are needed) or BUSY (no step ran).
+-- Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING
+-- (more steps are needed) or BUSY (no step ran).
 local function repair(client)
   local progress = redis.pcall('HGET', LEASES, PROGRESS)
   progress = type(progress) == 'string' and cjson.decode(progress)

@@ -16,8 +16,8 @@ use crate::background::runtime::{BackgroundRuntime, Deadline};
 /// How many repair script calls are pipelined, to hide network latency. The number is small,
 /// because lock requests on the same connection must wait for these calls.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// The timeout for repair script calls. It is short, so that if the connection is dead, the
-/// operations that wait for the repair still have time to retry on a new one.
+/// The timeout for repair script calls. It is short, to leave time for a retry if the connection is
+/// dead.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,9 +32,8 @@ pub(super) enum RepairStatus {
 }
 
 impl RedisJobStore {
-    /// Waits for the repair, and starts it if needed. All callers share one task, which continues
-    /// even if they time out. On `Ok`, retry the operation: the repair completed or failed
-    /// transiently. Cancel safe.
+    /// Starts the queue repair if needed, and waits for it. The repair continues even if the caller
+    /// times out. `Ok` means that the caller should retry its operation. Cancel safe.
     pub(super) async fn wait_for_repair(&self, deadline: &Deadline) -> BackendResult<()> {
         if let Ok(mut failure) = Arc::clone(&self.repair_failure).try_lock_owned() {
             let (servers, key) = (Arc::clone(&self.servers), self.keys[0].clone());

@@ -130,8 +130,8 @@ pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
     }
 }
 
-/// Parses the reply of `list_group.lua`. `Break` has the group's jobs. `Continue` means that the
-/// script must be called again, and has the cursor and the count to pass to it.
+/// Parses the reply of `list_group.lua`. `Continue((cursor, count))` means: call the script again
+/// with these arguments.
 #[cfg(feature = "cli-core")]
 pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64)>> {
     let [count, rest] = array(reply)? else {

@@ -1,7 +1,6 @@
 -- Requeues a dead job. ARGV from 3 on: id, request id. Returns 1 if the job was dead, else 0.
 local id, request = ARGV[3], 's:' .. ARGV[4]
--- If this request was already applied, only repeat the reply. Otherwise a job that has died again
--- since would be requeued twice.
+-- Ignore a resent request. Otherwise it would requeue a job that has died again in the meantime.
 if is_remembered(request) then
   return 1
 end

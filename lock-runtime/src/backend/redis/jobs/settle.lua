@@ -12,8 +12,7 @@ if result == 'done' then
     return is_remembered('d:' .. id) and 1 or 0
   end
 elseif not record or record.token ~= token then
-  -- This job lease has already ended. If an earlier copy of this request ended it, repeat that
-  -- reply.
+  -- The job lease has already ended. If this request is a retry, repeat the original reply.
   local ended = redis.call('HGET', LEASES, token)
   if ended == '=exhausted' and result == 'retry' then
     return 2

@@ -1,5 +1,5 @@
--- Records that a job's body starts, and extends its job lease. ARGV from 3 on: id, token, duration.
--- Returns 1, or 0 if the token no longer holds the job.
+-- Marks a job as started, and extends its job lease. ARGV from 3 on: id, token, duration. Returns
+-- 1, or 0 if the token no longer holds the job.
 local id = ARGV[3]
 local record = read(id)
 if not record or record.token ~= ARGV[4] then

@@ -1,6 +1,6 @@
 -- Acquires an exclusive lock without waiting. Returns the fencing token, or {0, pttl, value} if the
--- lock has another holder. The token comes from `stream`. If that key is on another cluster node,
--- the caller omits it, and the token is -1.
+-- lock has another holder. Returns -1 as the token if the caller omits `stream`, which may be on
+-- another cluster node.
 --
 -- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
 -- 7.0 drops the error code of a raised error.
@@ -31,9 +31,9 @@ if refused then
   return refused
 end
 if not set then
-  -- This is a resent request: the claim already holds the lock, so restart its ttl. Use SET, so
-  -- that a following WAIT confirms that the replicas have the lock. WAIT covers only writes on this
-  -- connection, and the first request may have used another.
+  -- A resent request: the claim already holds the lock, so restart the ttl. Write the value again,
+  -- because WAIT confirms only this connection's writes, and the first request may have used
+  -- another connection.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

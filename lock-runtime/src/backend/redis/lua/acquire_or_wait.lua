@@ -15,8 +15,8 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- Check for waiters with a read-only command. Redis stops enforcing its memory limit after a
--- script's first write, and a full server should reject the SET of a new lock below.
+-- Check for waiters without writing. After a script's first write, Redis ignores its memory limit,
+-- so a full server would accept the SET below.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)

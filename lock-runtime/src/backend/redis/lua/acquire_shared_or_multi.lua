@@ -8,11 +8,11 @@
 -- lock's index (omitted for the first lock). The claim then gets none of the locks. A waiting claim
 -- joins the wait queue of the unavailable lock.
 --
--- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
--- claim's key count and arguments, and the reply is an array with a reply or error per claim.
+-- One call can serve several non-waiting claims. ARGV is then the word `merged`, followed by each
+-- claim's key count and arguments. The reply has one result or error per claim.
 
--- Caches the server time and a fencing token for the claims of a merged call. Claims share the
--- token only if their locks are unused, so two holders of the same lock never get the same token.
+-- The server time and a fencing token, cached across the claims of a merged call. Only claims for
+-- unused locks share the token, so one lock never gets the same token twice.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -29,7 +29,8 @@ local function take_unused(keys, value, ttl_ms, fences, mode)
   end
   unused_fence = fence
   for i = 1, #keys, 4 do
-    -- Write the holder set first, so that nothing is locked if the user lacks permission for it.
+    -- Write the holder set first. If the Redis user may not write that key, the script fails before
+    -- it takes the lock.
     if mode then
       redis.call('ZADD', keys[i + 3], time + ttl_ms, value)
       redis.call('PEXPIRE', keys[i + 3], ttl_ms)
@@ -71,8 +72,7 @@ local function take_or_wait(keys, args, mode, now)
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
   }
-  -- From this index on, `args` has one channel per lock, for announcing releases to subscribers
-  -- outside the wait queue.
+  -- `args[FIRST_CHANNEL]` and up are the channels on which releases are published, one per lock.
   local FIRST_CHANNEL = 10
   local queues = wait_queues(value, now)
   local locks = {}
@@ -82,20 +82,20 @@ local function take_or_wait(keys, args, mode, now)
     }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- A claim that has not waited yet goes to the end of the wait queue without comparing times.
-  -- Otherwise it could overtake waiters after the server's clock was set back.
+  -- A new claim always joins the end of the wait queue. If it were sorted by time, it could
+  -- overtake waiters after the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- The time at which the claim started waiting for any of its locks. All wait queues sort claims
-  -- by this time, so that multi-lock claims cannot deadlock.
+  -- When the claim started waiting. Every wait queue sorts claims by this same time, so multi-lock
+  -- claims cannot deadlock.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. Before that, grants a free
-  -- lock to the first waiter, unless that waiter is this claim or must send its own acquire
-  -- (`fences` is 0).
+  -- Returns the lock's value, false if it is free, or an error table. Side effect: may grant a free
+  -- lock to another claim that is first in the wait queue. A waiter with `fences` = 0 must acquire
+  -- the lock itself.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -194,8 +194,8 @@ local function take_or_wait(keys, args, mode, now)
   -- The writes below cannot fail with OOM: Redis allows a script to keep writing once it has
   -- started, and `draw_fences` has already written.
   for _, lock in ipairs(locks) do
-    -- Overwrite the value of a lock without holders. Otherwise a release that is still in progress
-    -- during a slot migration (migrating_holders.rs) would find its old value and delete the lock.
+    -- If the lock has no holders, replace its value. Otherwise the last holder's release, still
+    -- running during a slot migration, could match the old value and delete the lock.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -215,7 +215,7 @@ local function take_or_wait(keys, args, mode, now)
     if not lock.is_queue_empty then
       queues.leave(lock)
       if not mode then
-        -- Mark the lock if waiters remain, so that the release passes it on.
+        -- If waiters remain, mark the lock, so that its release checks the wait queue.
         queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)
@@ -227,8 +227,7 @@ end
 
 local function acquire(keys, args)
   local value, ttl_ms, fences = args[1], args[2], args[3]
-  -- Recognize readers by their suffix, because the pattern match in `mode_of` is as slow as a Redis
-  -- command.
+  -- Check for a reader first, because the pattern match in `mode_of` is slow.
   local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
   local is_unused = true
   for i = 1, #keys, 4 do
@@ -251,8 +250,8 @@ local replies, last_key = {}, 0
 for i = 2, #ARGV, 5 do
   local keys = {unpack(KEYS, last_key + 1, last_key + ARGV[i])}
   last_key = last_key + #keys
-  -- Catch errors, so that one claim does not fail the others. Redis 7.0 and later may raise an
-  -- error table, which is already a valid reply; a string must be wrapped in one.
+  -- Catch errors, so that one claim does not fail the others. An error reply must be a table, but
+  -- `pcall` may return the error as a string.
   local has_ended, reply = pcall(acquire, keys, {unpack(ARGV, i + 1, i + 4)})
   replies[#replies + 1] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
 end

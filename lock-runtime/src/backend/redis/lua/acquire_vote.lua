@@ -1,14 +1,15 @@
--- Like acquire.lua, for one Redlock server. KEYS: lock, fencing token counter, longest ttl. ARGV:
+-- Acquires a lock on one Redlock server. KEYS: lock, fencing token counter, longest ttl. ARGV:
 -- value, ttl in ms, proposed fencing token.
 --
--- Stores an accepted proposal as the counter, and returns the server's time in microseconds.
--- Returns {counter, time} for a rejected proposal, or {0, pttl, value} if the lock has another
--- holder.
+-- Returns:
+-- - the server's time in microseconds, if the proposed token becomes the new counter
+-- - {counter, time} if the proposed token is rejected
+-- - {0, pttl, value} if the lock has another holder
 --
--- A proposal is accepted if counter < proposal <= max(time + 10 ms, counter + 1000). This keeps
--- tokens close to the clock, so a lost counter can restart at time + 10 ms.
+-- The token must satisfy counter < token <= max(time + 10 ms, counter + 1000). Tokens thus stay
+-- close to the clock, so a lost counter can restart at time + 10 ms.
 --
--- If a command fails, a lock that this call has just set is deleted again.
+-- On an error, the script deletes the lock if it has just set it.
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 if not set or set.err then
   local held = redis.pcall('GET', KEYS[1])

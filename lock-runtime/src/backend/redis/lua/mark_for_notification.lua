@@ -1,5 +1,5 @@
--- Appends the waiter's mark to a lock's value, so that the holder releases it with a script, which
--- publishes the release. Returns 0 if the lock is free, else 1.
+-- Marks a lock as having a waiter, so that its release runs a script that notifies waiters. Returns
+-- 0 if the lock is free, else 1.
 local name = KEYS[1]
 
 local held = redis.pcall('GET', name)

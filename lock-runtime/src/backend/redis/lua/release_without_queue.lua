@@ -1,5 +1,4 @@
--- Like release.lua, but does not use the wait queue, so the lock is the only key. If `channel` is
--- empty, nobody is notified.
+-- Like release.lua, but without the wait queue. If `channel` is empty, nobody is notified.
 local lock = KEYS[1]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 

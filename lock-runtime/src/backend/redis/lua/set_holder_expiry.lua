@@ -20,7 +20,8 @@ for i = 1, #live, 2 do
   end
 end
 if last == now then
-  -- Return right after DEL: during a slot migration, the node rejects commands on a missing key.
+  -- Run no command on `holders` after DEL. During a slot migration, the node rejects commands on a
+  -- missing key.
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end

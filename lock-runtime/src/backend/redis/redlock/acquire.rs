@@ -95,8 +95,8 @@ impl QuorumServers {
                 Some(limit) => background.timeout_at(limit, votes.next()).await,
             };
             match vote {
-                // This manager has released that holder, and the release is still on its way. So
-                // the vote is no conflict.
+                // Not a conflict: this manager's release of `holder` has not reached the server
+                // yet.
                 Ok(Some(Ok(Vote::Busy { holder, .. }))) if self.releases.is_released(&holder) => count.released += 1,
                 Ok(Some(vote)) => count.add(vote),
                 Ok(None) => break count.final_result(),
@@ -117,8 +117,8 @@ impl QuorumServers {
                 let elapsed = || clock.now().since(started_at);
                 let is_in_time = elapsed() <= vote_timeout;
                 self.observe_votes(&grants);
-                // A slow vote never uses `proposal`: the lock may have expired on some servers, and
-                // only `raise_fence` detects that.
+                // After a slow vote, the lock may have expired on some servers. Take the
+                // `raise_fence` path, which detects the expiry.
                 if grants.is_counted && is_in_time {
                     Fence::from(proposal)
                 } else {
@@ -136,7 +136,7 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Updates the estimates from which the next fencing token is proposed.
+    /// Updates the estimates used to propose the next fencing token.
     fn observe_votes(&self, grants: &GrantedVotes) {
         if grants.is_too_high && !grants.is_counted {
             self.proposals.reset(grants.time, grants.highest_fence);

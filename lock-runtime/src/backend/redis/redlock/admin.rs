@@ -84,7 +84,7 @@ fn merged(
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
-        // Drop empty pages, so that one empty page can be appended to mark the end of the scan.
+        // An empty page marks the end of a scan, so filter out all other empty pages.
         let end = stream::iter([Ok(Vec::new())]);
         scan.try_filter(|page| ready(!page.is_empty())).chain(end)
     });

@@ -28,18 +28,18 @@
 //! - A sent one request: the common server stored A's token in the same step in which it granted A,
 //!   so before it granted B.
 //! - A sent two requests: the common server stored A's token while A held the lock there, so before
-//!   it granted B. This is why the second request checks the holder: another server may have
-//!   granted B already.
+//!   it granted B. The second request checks the holder, so it fails on any server that has already
+//!   granted B.
 //! - B sent one request: the common server is one whose vote for B counts. So B's proposal was
 //!   above that server's counter, which was at least A's token.
 //! - B sent two requests: the common server replied with its counter, which was not below A's
 //!   token, or its vote counted. B's token is above both.
 //!
 //! The argument assumes that B's lock on the common server does not end early while B collects its
-//! votes, as it would if the server's clock jumped or someone deleted the key. This only matters
-//! for votes that finish within a tenth of the ttl (50 ms to 1 s). After a slower vote, B always
-//! sends the second request, which checks that B still holds the lock on a majority. A server that
-//! restarts without its data is safe: it grants no locks until the longest ttl has elapsed
+//! votes, as it would if the server's clock jumped or someone deleted the key. If voting takes
+//! longer than a tenth of the ttl (50 ms to 1 s), B does not rely on this assumption: it always
+//! sends the second request, which checks that B still holds a majority. A server that restarts
+//! without its data is safe: it grants no locks until the longest ttl has elapsed
 //! (`restart_guard.rs`).
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
@@ -123,8 +123,8 @@ impl RedlockBackend {
         let background = RuntimeRef::default();
         let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), settings);
         let members = restart_guard.locators().map(member).collect();
-        // Only simulation tests set `network`, and they run on tokio's paused clock. Otherwise use
-        // the real clock, which keeps running even if a user's test pauses tokio's clock.
+        // Only simulation tests set `network`. Everything else needs the real clock, even if a
+        // user's test pauses tokio's clock.
         let clock = if settings.network.is_some() {
             Clock::Paused
         } else {

@@ -1,5 +1,5 @@
-//! Tracks, for each server, whether a claim's request for the lock (its vote request) was sent and
-//! answered. The release uses this to avoid overtaking that request.
+//! Tracks a claim's vote request to each server, so that the claim's release does not overtake the
+//! request.
 
 use crate::backend::redis::client::connection::Connection;
 use crate::mutex::Mutex;
@@ -9,7 +9,7 @@ pub(super) struct PendingClaim(Mutex<Votes>);
 struct Votes {
     /// The latest vote request to each server.
     requests: Vec<VoteRequest>,
-    /// Once the claim is released, no further vote requests may be sent.
+    /// Once set, no more vote requests may be sent.
     is_released: bool,
 }
 

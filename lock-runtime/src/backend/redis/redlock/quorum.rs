@@ -13,8 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has a majority, or may have one together with the servers that did not reply.
-    /// [`StoredLock::remaining`] is the time until a majority is available.
+    /// Another claim holds a majority, or might if all servers had replied.
+    /// [`StoredLock::remaining`] is the time until the lock is free on a majority.
     Held(Option<StoredLock>),
     /// The votes are split between competing claims, so that none of them can reach a majority.
     Split,
@@ -29,7 +29,7 @@ pub(super) struct GrantedVotes {
     pub(super) is_counted: bool,
     /// True if a server rejected the proposed fencing token as too far ahead of its clock.
     pub(super) is_too_high: bool,
-    /// The largest fencing token that these servers store.
+    /// The largest fencing token stored on any server that granted the lock.
     pub(super) highest_fence: u64,
     /// The earliest time that these servers reported, in microseconds since 1970.
     pub(super) time: u64,
@@ -256,9 +256,8 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // The lock expires at a different time on each server, and is held until fewer than
-        // `quorum` servers store it. So report the `quorum`-th longest remaining time. No ttl
-        // counts as the longest.
+        // The lock is held until fewer than `quorum` servers store it, so report the `quorum`-th
+        // longest remaining time.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)

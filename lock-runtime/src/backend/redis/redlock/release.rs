@@ -86,8 +86,8 @@ struct ServerRelease {
 }
 
 impl ServerRelease {
-    /// Returns true if this server was never asked for the lock, so that there is nothing to
-    /// release. As a side effect, stops the claim from sending any more vote requests.
+    /// Stops the claim from sending more vote requests. Returns true if this server was never sent
+    /// one, and so has nothing to release.
     fn is_needless(&self) -> bool {
         self.pending_claim
             .as_ref()

@@ -51,8 +51,7 @@ impl QuorumServers {
     /// missing. Without this, the lease would lose its majority as more servers lose their data
     /// (redsync#149).
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
-        // The claim already has a fencing token, so propose 0. Servers grant the lock but ignore
-        // that proposal.
+        // The claim needs no new fencing token. Proposing 0 takes the lock without using one up.
         let request = Arc::new(vote_script(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();

@@ -45,7 +45,7 @@ pub(super) struct RestartGuard {
     endpoints: Vec<Endpoint>,
     /// The run id of each server, once it is known.
     run_ids: Mutex<Vec<Option<String>>>,
-    /// For each server that may not vote: the time of its next check, and the reason.
+    /// For each server that is barred from voting: when to check it again, and why it is barred.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
     /// The ttl to assume for existing locks if too few servers can report the longest ttl in use.
     default_ttl: Duration,
@@ -102,9 +102,9 @@ impl RestartGuard {
         let quorum = servers / 2 + 1;
         let silent = servers - 1 - others.len();
         let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
-        // Each lock's ttl is recorded on a majority. So `longest` can miss a ttl only if the
-        // `silent` and `forgot` servers together form a majority. In that case, wait at least
-        // `default_ttl`. Assume that at most a minority has lost its data.
+        // Each lock's ttl is stored on a majority of the servers. If a majority is `silent` or
+        // `forgot` its data, `longest` may be too short, so wait at least `default_ttl`. The `min`
+        // assumes that only a minority loses data.
         let longest = if silent + forgot.min(servers - quorum) < quorum {
             longest?
         } else {
@@ -146,8 +146,7 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the stored run id is the server's current one, which means that the server has not
-    /// restarted since it was allowed to vote.
+    /// True if the server has not restarted since it was allowed to vote.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -241,16 +240,16 @@ impl GuardedServer {
             self.guard.suspend(self.index, next_check, reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter first, because storing the run id lets the server vote.
-        // The server with the highest counter may not have replied, so allow for tokens up to
-        // `FENCE_LEAD` ahead of the clock.
+        // Restore the fencing token counter before storing the run id, which lets the server vote.
+        // Use at least the clock plus `FENCE_LEAD`, in case the server with the highest counter did
+        // not reply.
         let fences = others.iter().filter_map(|memory| memory.fence);
         let highest = fences.max().unwrap_or_default();
         let fence = highest.max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Store the longest ttl before the run id. Once the run id is stored, other managers assume
-        // that this server's data is complete, and rely on its longest ttl.
+        // Store the longest ttl first. Other managers trust this server's data as soon as the run
+        // id is stored.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

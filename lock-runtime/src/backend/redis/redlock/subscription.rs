@@ -39,7 +39,8 @@ impl Subscription for QuorumSubscription {
                     notified.next().await;
                 }
             };
-            // Wake the waiter even on a timeout: its acquire finds out whether the lock is free.
+            // Ignore a timeout and wake the waiter anyway. Its next acquire shows whether the lock
+            // is free.
             drop(timeout(BATCH_DELAY, others).await);
             Notification::Changed
         })

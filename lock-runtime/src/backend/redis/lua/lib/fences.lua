@@ -1,14 +1,14 @@
--- Generates fencing tokens from stream entry ids. The server derives an id from its clock, and
--- keeps it above the last id if the clock went back. Tokens therefore keep increasing even after a
--- restart without data, a failover or FLUSHALL.
+-- Generates fencing tokens from stream entry ids. Ids within a stream always increase. They are
+-- based on the server's clock, so tokens also keep increasing if the stream is lost in a restart, a
+-- failover or FLUSHALL.
 --
 -- A token is an id written as one number: the milliseconds since 1970, then three digits for the
 -- id's sequence number.
 
 -- Generates `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- `kept` is the MAXLEN for XADD. Per-slot streams (names ending in '}') are numerous, so they
-  -- keep no entries. The shared stream uses `~ 1`, which is faster because Redis trims less often.
+  -- `kept` is XADD's MAXLEN. A cluster has many streams, one per slot (the name ends in '}'), so
+  -- they keep no entries. A single shared stream uses `~ 1`, which trims less often and is faster.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
@@ -20,8 +20,8 @@ local function draw_fences(stream, count)
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then
-      -- Use the microseconds as the sequence number, so that the id exceeds all earlier ids even if
-      -- the previous stream was deleted in this millisecond.
+      -- Use the microseconds as the sequence number. Starting at 0 could repeat an id of a stream
+      -- that was deleted in this millisecond.
       ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')

@@ -10,12 +10,12 @@ local function server_ms()
   return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
--- Returns 'shared', the number of permits, or nil if exclusive.
+-- Returns the lock mode in `value`: 'shared', a semaphore's permit count, or nil for exclusive.
 local function mode_of(value)
   return string.match(value, '^[^\t]*\t[^\t]*\t%d+\t(%w+)$')
 end
 
--- Makes the lock expire with its last holder. Returns that time, or nil if there is no holder.
+-- Makes the lock expire when its last holder does. Returns the expiry time, or nil without holders.
 local function end_with_last(lock, holders, now)
   local last = redis.call('ZREVRANGE', holders, '0', '0', 'WITHSCORES')[2]
   if last then

@@ -5,8 +5,8 @@
 -- - its expiry time (ms since 1970)
 -- - the lock's ttl (ms) when a release passes it to the waiter
 -- - how many fencing tokens a release grants to the waiter. This is 0 if the claim is
---   non-exclusive, has several locks, or needs replicas. A release then only reserves the lock, and
---   the waiter sends another acquire.
+--   non-exclusive, has several locks, or needs replicas. With 0, a release only reserves the lock,
+--   and the waiter must acquire again.
 -- - when the waiter started waiting
 -- - how many calls are waiting in its process
 -- - the waiter's channel, last request number, and lock value
@@ -32,7 +32,7 @@ local function wait_queues(value, now)
   local RESERVED = '\t-next'
   -- How long a waiter stays in the wait queue after its reservation has expired.
   local NOTIFIED_MS = 1300
-  -- Identify the claim by its owner token, the value's first word. The rest changes per request.
+  -- Only the value's first word, the owner token, is the same in all requests of a claim.
   local token = string.match(value, '^%S*')
 
   local function is_own(other)
@@ -50,7 +50,7 @@ local function wait_queues(value, now)
   end
   queues.is_compatible = is_compatible
 
-  -- Parses an entry. Its channel may contain spaces (from the namespace).
+  -- Parses a wait queue entry. The channel name may contain spaces, because the namespace may.
   local function parse(text)
     local valid_until, keep_ms, fences, since, channel, ending, claim =
       string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
@@ -119,8 +119,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Adds this claim to the wait queue, or updates its entry. A new entry goes before the first
-  -- entry that matches `is_behind`.
+  -- Adds this claim to the wait queue, or updates its entry. A new entry is inserted before the
+  -- first entry for which `is_behind` returns true.
   function queues.join(lock, waiter, is_behind)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
     local own, since = find_own(texts), waiter.since
@@ -199,8 +199,8 @@ local function wait_queues(value, now)
   -- - If the entry is the caller's own, only removes the entry.
   -- - If the entry is a placeholder (`is_gap`), returns nil and the placeholder's remaining ms.
   --
-  -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
-  -- later writes.
+  -- LPOP or PEXPIRE must come first: when out of memory, Redis accepts SET and LSET only after
+  -- another write.
   function queues.grant_next(lock)
     for _ = 1, MAX_SKIPPED do
       local text = redis.pcall('LINDEX', lock.queue, '0')
@@ -273,8 +273,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Releases the claim's exclusive lock after `stay_ms`, or removes its wait queue entry. `held` is
-  -- the lock's stored value. Returns 1 (released), 0 (missing) or 2 (held by another claim).
+  -- Releases the claim's exclusive lock after `stay_ms`. A claim that is only waiting leaves the
+  -- wait queue. `held` is the lock's stored value. Returns 1 (released), 0 (missing) or 2 (held by
+  -- another claim).
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
       redis.call('PEXPIRE', lock.name, stay_ms)
@@ -294,7 +295,7 @@ local function wait_queues(value, now)
       queues.pass_on(lock, channel)
       return 0
     end
-    -- Wake the waiters that this claim was blocking: they may be able to share the lock now.
+    -- This claim has left the wait queue, so the waiters behind it may now share the lock.
     if was_waiting and mode_of(held) then
       queues.notify_sharing(lock, 0, mode_of(held))
     end
@@ -320,8 +321,8 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Notify the first waiter if the lock now expires sooner. Do not use PTTL to detect that:
-          -- up to Redis 7.0, it keeps decreasing while a script runs.
+          -- Notify the first waiter if the lock now expires sooner. Do not compare PTTLs: up to
+          -- Redis 7.0, PTTL keeps decreasing while a script runs.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
