@@ -77,10 +77,13 @@ impl Limit {
         if let Some(permit) = self.try_pass() {
             return Ok(Some(permit));
         }
+        // Get the semaphore before checking the flag. Otherwise `watch` could end in between, and
+        // leave this call on a new semaphore that no task watches.
+        let permits = self.permits();
         if !self.is_watched.swap(true, Ordering::AcqRel) {
             background.spawn(Arc::clone(&self).watch(background.latency.at_least(STUCK_AFTER)));
         }
-        let permit = background.timeout_at(until, self.permits().acquire_owned()).await;
+        let permit = background.timeout_at(until, permits.acquire_owned()).await;
         self.passed.fetch_add(u64::from(permit.is_ok()), Ordering::Relaxed);
         Ok(permit.map_err(|_| overloaded())?.ok().map(|permit| Permit {
             _permit: permit,
