@@ -30,7 +30,10 @@ const OPENS_AFTER: Duration = Duration::from_secs(5);
 const PROBES_AFTER: Duration = Duration::from_secs(3);
 /// The breaker opens only after probes have failed for this long. Failed calls alone do not prove
 /// an outage: only one cluster node may be down, or a caller may have blocked its thread.
-const MIN_PROBING: Duration = Duration::from_millis(800);
+const MIN_PROBING: Duration = Duration::from_millis(600);
+/// How many probes are sent together at first. Each has a random key, so with one dead node of
+/// three, they all fail only once in 500,000 times.
+const FIRST_PROBES: usize = 12;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The probes stop when no call has arrived or ended for this long.
@@ -64,17 +67,6 @@ struct Outage {
     probes_since: Option<BootInstant>,
     probes_until: BootInstant,
     reason: String,
-}
-
-impl Outage {
-    /// Returns true if the outage is old enough to be probed, and records when probing began.
-    fn begin_probing(&mut self, now: BootInstant) -> bool {
-        let is_due = now.since(self.since) >= PROBES_AFTER;
-        if is_due {
-            self.probes_since.get_or_insert(now);
-        }
-        is_due
-    }
 }
 
 impl CircuitBreaker {
@@ -117,7 +109,7 @@ impl CircuitBreaker {
         self.is_failing.store(true, Ordering::Relaxed);
         // Start probing now, because the breaker cannot open until probes have failed too.
         if probes_since.is_none() && now.since(since) >= PROBES_AFTER {
-            self.probe_until(&mut state, leases, now.plus(MIN_PROBING));
+            self.probe_until(&mut state, leases, now.plus(PROBE_INTERVAL + MIN_PROBING));
         }
     }
 
@@ -159,7 +151,6 @@ impl CircuitBreaker {
         let Some(outage) = &mut state.outage else {
             return;
         };
-        outage.begin_probing(leases.background.clock.now());
         outage.probes_until = outage.probes_until.max(until);
         leases.background.hedge_until(until);
         if !std::mem::replace(&mut state.is_probing, true) {
@@ -173,10 +164,13 @@ impl CircuitBreaker {
     async fn send_probes(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
         loop {
             clock.sleep_until(clock.now().plus(PROBE_INTERVAL)).await;
-            let Some(is_due) = self.is_probe_due(clock.now()) else {
+            let Some(count) = self.probes_due(clock.now()) else {
                 return;
             };
-            if is_due && !context.is_closed_to(Caller::Outside) {
+            if context.is_closed_to(Caller::Outside) {
+                continue;
+            }
+            for _ in 0..count {
                 // Spawn each probe, so that one that hangs on a dead connection does not delay the
                 // next.
                 let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
@@ -185,13 +179,20 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns whether the outage is old enough to be probed, or `None` if the probes must stop.
-    fn is_probe_due(&self, now: BootInstant) -> Option<bool> {
+    /// Returns how many probes to send now, or `None` if probing must stop.
+    fn probes_due(&self, now: BootInstant) -> Option<usize> {
         let mut state = self.state.lock();
         let probed = state.outage.as_mut().filter(|outage| now <= outage.probes_until);
-        let is_due = probed.map(|outage| outage.begin_probing(now));
-        state.is_probing = is_due.is_some();
-        is_due
+        let count = probed.map(|outage| match outage.probes_since {
+            Some(_) => 1,
+            None if now.since(outage.since) < PROBES_AFTER => 0,
+            None => {
+                outage.probes_since = Some(now);
+                FIRST_PROBES
+            }
+        });
+        state.is_probing = count.is_some();
+        count
     }
 
     /// Acquires and releases a dummy lock. A read is not enough, because a server may serve reads

@@ -1,10 +1,12 @@
 //! A store that fails, hangs, panics or loses replies, and callers that hang up.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::LostReason;
-use lock_runtime::store::LockStore as _;
+use lock_runtime::store::{LockStore, Ownership, StoreError};
+use lock_runtime::{Fence, LostReason};
 use lock_tests::traces::Traces;
 use lock_tests::{Stopwatch, eventually, poll_until, within};
 
@@ -245,4 +247,36 @@ async fn a_slow_grant_is_not_reported_as_a_late_renewal() {
     eventually("a renewal", SOON, async || store.count(Method::Renew) > 1).await;
     let warnings = traces.events(|event| event.is_warning() && event.fields.say("renewal is late"));
     assert!(warnings.is_empty() || stopwatch.stalled() > ms(200), "{warnings:?}");
+}
+
+/// A store with a dead shard, which has the key "dead" and, by bad luck, those of the first probes.
+#[derive(Clone, Default)]
+struct Sharded {
+    store: TestStore,
+    probes: Arc<AtomicUsize>,
+}
+
+impl LockStore for Sharded {
+    async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        if key == "dead" || (key.contains("probe") && self.probes.fetch_add(1, Ordering::SeqCst) < 8) {
+            return Err(StoreError::new("the shard is down"));
+        }
+        self.store.try_acquire(key, token, ttl).await
+    }
+
+    async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        self.store.renew(key, token, ttl).await
+    }
+
+    async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        self.store.release(key, token).await
+    }
+}
+
+#[tokio::test]
+async fn a_few_probes_that_hit_a_dead_shard_do_not_open_the_circuit_breaker() {
+    let locks = manager(&Sharded::default()).await;
+    let failed = locks.lock("dead").wait(ms(5_500)).acquire().await;
+    assert!(failed.unwrap_err().is_unavailable());
+    assert!(locks.lock("alive").try_acquire().await.unwrap().is_some());
 }
