@@ -5,8 +5,10 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long a denial counts as temporary, from an outage or from the first denial of a previously
-/// allowed verb.
+/// A denied request counts as temporary for this long after either of these events:
+///
+/// - the last outage of the server
+/// - the first denial of a verb that was allowed before
 const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -32,7 +34,8 @@ impl Access {
         self.denied_since.insert(verb, None);
     }
 
-    /// Records a denial, and returns true if it may be temporary.
+    /// Records that the server denied `verb`. Returns true if the denial may be temporary (see
+    /// [`GRACE`]).
     pub(crate) fn record_denied(&mut self, verb: Verb) -> bool {
         let since = self
             .denied_since

@@ -247,7 +247,8 @@ impl Api {
 }
 
 impl Response {
-    /// Checks the body too, because a missing namespace or a proxy can also cause a 404.
+    /// Returns true if the response says that the Lease does not exist. The status 404 alone does
+    /// not prove that, because a missing namespace or a proxy can also cause it.
     fn is_missing_lease(&self) -> bool {
         self.status == StatusCode::NOT_FOUND && self.body["details"]["kind"] == "leases"
     }

@@ -11,44 +11,57 @@ use serde_json::{Value, json};
 
 use crate::name::hash;
 
-/// The field manager of our writes, and the value of [`MANAGED_BY`].
+/// The name that identifies this crate to Kubernetes. It is the `fieldManager` parameter of our
+/// writes, and the value of the label [`MANAGED_BY`].
 pub(crate) const MANAGER: &str = "distributed-lock";
 /// The label of the Leases that this crate has created, and may therefore delete.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
-/// The annotation with our holder's owner token. It keeps the lock held even if client-go clears
-/// `holderIdentity` by mistake.
+/// The annotation with our holder's owner token. A Go program can share the Lease through
+/// client-go's leader election, and may clear our `holderIdentity` by mistake. This annotation then
+/// keeps the lock held.
 const TOKEN: &str = "distributed-lock/token";
-/// A copy of our holder's `leaseDurationSeconds`, in case client-go overwrites that field.
+/// The annotation with a copy of the `leaseDurationSeconds` that this library wrote. The expiry is
+/// computed from the copy, because client-go (the Kubernetes client for Go) may overwrite the field
+/// itself.
 const DURATION: &str = "distributed-lock/duration";
-/// A copy of our holder's `renewTime`. Only this library writes it, so its `managedFields`
-/// timestamp shows our last renewal.
+/// The annotation with a copy of our holder's `renewTime`. The API server records in
+/// `managedFields` when each field was written. Only this library writes the annotation, so the
+/// time recorded for it is our last renewal.
 const RENEWED: &str = "distributed-lock/renewed";
 /// The time of the last acquire, which forms the high digits of the fencing token. It never
 /// decreases.
 const EPOCH: &str = "distributed-lock/epoch";
-/// A hash of the Lease, and when a client saw it. Without `managedFields`, that time counts as the
-/// last renewal.
+/// The annotation with a hash of the Lease's state, and the time at which a client saw that state.
+/// If the Lease has no `managedFields` to show when it was last renewed, this time counts as the
+/// last renewal, for as long as the hash still matches.
 const OBSERVED: &str = "distributed-lock/observed";
-/// The key, for operators.
+/// The annotation that shows operators the lock's key.
 const KEY: &str = "distributed-lock/key";
 
-/// Timestamps are rounded down to this many seconds.
+/// The resolution of the API server's timestamps, in seconds. They are rounded down, so the real
+/// time can be up to this much later.
 const PRECISION: u64 = 1;
-/// The maximum clock skew between API servers. Also pads `leaseDurationSeconds`, because client-go
-/// can miss a renewal within the same second and take over too early.
+/// The maximum clock skew between API servers, in seconds.
+///
+/// `Lease::renew` also adds it to `leaseDurationSeconds`. Kubernetes' Go client (client-go) can
+/// miss a renewal that falls in the same second as the previous one. Without the extra time, it
+/// could take over the Lease too early.
 const MAX_SKEW: u64 = 1;
-/// Extra seconds to wait after another client's Lease expires. A disconnected kube-scheduler keeps
-/// leading that long.
+/// Extra seconds to wait before taking over an expired Lease of another client, because that client
+/// may still act as the leader. For example, a disconnected kube-scheduler keeps leading for this
+/// many seconds after its Lease has expired.
 const FOREIGN_MARGIN: u64 = 2;
-/// The lease duration for a foreign holder that sets none. This is the Kubernetes default.
+/// The lease duration, in seconds, to assume if another client holds a Lease without setting
+/// `leaseDurationSeconds`. This is the Kubernetes default.
 const DEFAULT_DURATION: u64 = 15;
 
 /// A Lease as JSON, so that an update keeps all fields that this crate does not know.
 #[derive(Clone)]
 pub(crate) struct Lease(Value);
 
-/// When the next holder may take a Lease.
+/// When a Lease expires, so that the next holder may take it. `At` contains the time in Unix
+/// seconds, by the API server's clock.
 #[derive(Clone, Copy)]
 pub(crate) enum Expiry {
     At(u64),
@@ -65,9 +78,9 @@ impl Lease {
         is_lease.then_some(Self(object))
     }
 
-    /// Builds a new Lease. The dummy `resourceVersion` makes a PUT create the Lease, or fail with a
-    /// conflict if it exists. We avoid POST because RBAC rules with `resourceNames` cannot allow
-    /// it.
+    /// Builds a new Lease, to be created with PUT. Because of the dummy `resourceVersion`, the PUT
+    /// fails with a conflict if the Lease already exists. We do not use POST, because an RBAC rule
+    /// that is limited by `resourceNames` cannot allow a POST.
     pub(crate) fn new(name: &str, key: &str) -> Self {
         Self(json!({
             "apiVersion": "coordination.k8s.io/v1",
@@ -113,7 +126,8 @@ impl Lease {
         holder.filter(|holder| !holder.is_empty())
     }
 
-    /// Returns `holderIdentity` if another client library wrote it.
+    /// Returns `holderIdentity` if another client library wrote it. That is the case if it does not
+    /// match the owner token in our `TOKEN` annotation.
     fn foreign_holder(&self) -> Option<&str> {
         let ours = self.annotation(TOKEN).map(identity);
         self.holder_identity().filter(|holder| Some(*holder) != ours.as_deref())
@@ -129,8 +143,9 @@ impl Lease {
         match (self.holder(), self.holder_identity()) {
             (Some(holder), Some(_)) if holder == token => Ownership::Held,
             (Some(holder), _) if holder != token => Ownership::Taken,
-            // An empty `holderIdentity` means that the lock is lost even if our token remains:
-            // another client may have held the Lease in the meantime.
+            // Either there is no holder, or the `TOKEN` annotation still has our token but
+            // `holderIdentity` is empty. The second case also counts as lost, because another
+            // client may have held the Lease in the meantime.
             _ => Ownership::Missing,
         }
     }
@@ -170,7 +185,8 @@ impl Lease {
         matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
-    /// Returns the latest write time in `managedFields`, counting only entries that match `owns`.
+    /// Returns the latest write time in `managedFields`. An entry counts only if `owns` returns
+    /// true for its `fieldsV1`, the set of fields that the entry's writer owns.
     fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
         let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
         let times = entries
@@ -200,8 +216,9 @@ impl Lease {
         time.parse().ok().filter(|_| hash == self.state_hash())
     }
 
-    /// Records in the Lease that its last renewal was no later than `now`. Other processes can then
-    /// compute the expiry from a single read.
+    /// Stores `now` and a hash of the Lease in the `OBSERVED` annotation. As long as the hash still
+    /// matches, the last renewal was no later than `now`, so other processes can compute the expiry
+    /// from a single read.
     pub(crate) fn observe(&mut self, now: u64) {
         self.annotate(OBSERVED, format!("{} {now}", self.state_hash()));
     }
@@ -274,17 +291,19 @@ impl Lease {
         self.number(EPOCH).max(created).unwrap_or_default()
     }
 
-    /// Returns the fencing token for this version of the Lease.
+    /// Returns the fencing token for this version of the Lease:
+    /// `epoch * 1_000_000 + resourceVersion`. The epoch is the time of the last acquire.
     ///
     /// `resourceVersion` alone is not enough, because it repeats after etcd is restored from a
-    /// backup. The epoch, a timestamp, keeps the token increasing.
+    /// backup. The epoch keeps the token increasing in that case.
     pub(crate) fn fence(&self) -> Option<Fence> {
         let version = self.version()?;
         Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
     }
 
-    /// Returns when this Lease may be deleted, if known. If it were deleted sooner, an API server
-    /// with a slow clock could recreate it with a smaller fencing token.
+    /// Returns when this Lease may be deleted, if known: when it has expired and every API server's
+    /// clock has passed its `epoch`. If it were deleted sooner, an API server with a slow clock
+    /// could recreate it with a smaller epoch, and so with a smaller fencing token.
     pub(crate) fn deletable_at(&self, now: u64) -> Option<u64> {
         match self.expiry(now) {
             Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),

@@ -74,7 +74,8 @@ impl LeaseStore {
             let task = cleanup::run(self.0.api.clone(), Arc::clone(&self.0.activity));
             state.cleanup = Some(tokio::spawn(task));
         }
-        // Releases alone do not empty `held`: a lock with `hold_at_least` is left to expire.
+        // Remove the expired Leases from `held`. A lock with `hold_at_least` is left to expire, so
+        // no release removes its entry.
         state.held.retain(|_, held| held.written.elapsed() < held.ttl);
     }
 
@@ -84,7 +85,8 @@ impl LeaseStore {
     }
 
     /// Reads the Lease, applies `change`, and writes the Lease back if `change` returns true.
-    /// Retries on conflict. Returns the previous ownership and the written Lease.
+    /// Retries if the Lease was modified between the read and the write. Returns whether `token`
+    /// held the Lease before the change, and the new Lease if one was written.
     async fn update(
         &self,
         name: &str,
@@ -106,7 +108,8 @@ impl LeaseStore {
             let Some(mut lease) = current else {
                 return Ok((Ownership::Missing, None));
             };
-            // Check whether our last write succeeded after all. After a 504, kube resends a write,
+            // `sent` is the `renewTime` of our last write, which was rejected as a conflict. If the
+            // Lease has that time, the write succeeded after all: kube resends a write after a 504,
             // and the copy can conflict with the original.
             if sent.is_some() && sent.as_deref() == lease.renew_time() {
                 return Ok((Ownership::Held, Some(lease)));
@@ -145,8 +148,9 @@ impl LockStore for LeaseStore {
                     lease.observe(now);
                     api.put(&lease).await?;
                 }
-                // Check the update permission now, so that a standby does not first find it missing
-                // during a failover.
+                // Another claim holds the lock, so the caller may wait for a long time as a
+                // standby. Check now that it has permission to update the Lease. Otherwise a
+                // missing permission would show up only when the standby has to take over.
                 api.check_update(&lease).await?;
                 return Ok(None);
             }
@@ -156,8 +160,9 @@ impl LockStore for LeaseStore {
             };
             if is_new {
                 self.0.activity.record_creation();
-                // The fencing token may be stale: while our request was in flight, another process
-                // may have created and deleted this Lease. Acquire again to get a newer token.
+                // Acquire again if the Lease's epoch, the timestamp in its fencing token, is older
+                // than the reply (`now`). While our request was in flight, another process may have
+                // created and deleted this Lease, and got a larger token than ours.
                 if written.epoch() < now {
                     continue;
                 }
@@ -217,8 +222,9 @@ impl LockStore for LeaseStore {
     async fn released(&self, key: &str) -> Result<(), StoreError> {
         let (api, name) = (&self.0.api, lease_name(key));
         let mut events = pin!(api.watch(&name).await?);
-        // Read the Lease, because the watch does not report an earlier deletion. The watch must
-        // start first, so that no release is missed.
+        // Read the Lease, because the watch does not report a deletion that happened before it
+        // started. Read only after starting the watch, or a release between the two requests could
+        // be missed.
         let Dated { value: found, now } = api.get(&name).await?;
         let Some(held) = found.filter(|lease| !lease.is_free_at(now)) else {
             return Ok(());

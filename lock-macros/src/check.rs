@@ -309,7 +309,8 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
 }
 
 /// Parses a key template and resolves its placeholders. `used` lists the variables that appear in
-/// the attribute's options.
+/// the attribute's options. It helps to decide whether `{id}` is a mistyped placeholder or a Redis
+/// Cluster hash tag.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
         errors.over(literal, "a key cannot have a literal suffix: remove the suffix");

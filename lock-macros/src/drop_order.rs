@@ -62,8 +62,8 @@ fn is_named(typed: &PatType, name: &Ident) -> bool {
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // `destructure_parameters` moves the original pattern into a `let`. Lint attributes such as
-    // `#[allow]` move with the pattern.
+    // Remove lint attributes such as `#[allow]` from the parameter. They apply to its original
+    // pattern, which `destructure_parameters` moves into a `let` together with these attributes.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed
@@ -130,8 +130,9 @@ pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
     statements.collect()
 }
 
-/// Generates `let _ = &parameter;` for each parameter, last one first, so that the async block
-/// captures all of them.
+/// Generates `let _ = &parameter;` for each parameter, so that the async block captures all of
+/// them. The last parameter comes first: captures are dropped in capture order, and Rust normally
+/// drops a function's parameters from last to first.
 pub(crate) fn capture_parameters(item: &Item) -> TokenStream {
     item.params.iter().rev().map(capture).collect()
 }

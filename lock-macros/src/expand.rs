@@ -162,8 +162,9 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
-    // `__once` and `__fingerprint` are evaluated earlier, because their expressions may use
-    // parameters that have now moved into the body.
+    // Use the variables `__once` and `__fingerprint`, which the generated code has set earlier. The
+    // user's expressions cannot be evaluated here, because they may use parameters that have
+    // already moved into the body.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),

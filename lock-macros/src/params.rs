@@ -50,7 +50,7 @@ pub(crate) enum Passing {
     Shared,
     /// `&mut T`: it cannot be copied
     Exclusive,
-    /// `T`: the value is cloned
+    /// `T`: the value is cloned if `compensate` uses it
     Owned,
 }
 
@@ -137,15 +137,17 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
 fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other_macros: bool) -> ParamKind {
     let bindings = patterns::bindings(pat);
     let complete = match passing {
-        // Keep the pattern: drop order is irrelevant for a borrowed value.
+        // Return `Some` to keep the pattern in the signature. The parameter is a reference, so it
+        // does not matter whether it is dropped before or after the lock is released.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // Destructure in the body. If the pattern stayed in the signature, its parts could be
-        // dropped after the lock is released.
+        // `None` leads to `ParamKind::Pattern`, which destructures in the body. If the pattern
+        // stayed in the signature, its parts could be dropped after the lock is released.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // Keep the pattern in the signature if another macro uses one of its names, even though the
-    // parts skipped by `..` or `_` then outlive the lock.
+    // If `complete` is `None`, the pattern is normally destructured in the body. But if another
+    // macro uses one of its names (`is_used`), keep it in the signature, where that macro can see
+    // the name. The parts skipped by `..` or `_` are then dropped only after the lock is released.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {

@@ -62,7 +62,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// Listing the current path is a compile error. The span points that error at the option.
+/// `Function::formerly` panics at compile time if `paths` contains the function's current path.
+/// `span` makes that error point at the user's `formerly` option.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -111,8 +112,9 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// The name resolves only to a free function, so an associated function gets a compile error at
-/// `"queue"`. If a free function has the same name, the worker calls it instead and reports an
+/// A bare name resolves only to a free function. So the attribute on an associated function causes
+/// a compile error, which points at `"queue"`. But if a free function has the same name as the
+/// associated one, the code compiles: the worker then calls that free function, and reports an
 /// error at run time.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let arguments: Vec<TokenStream> = (0..queue.arguments.len())
@@ -136,8 +138,9 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
             };
         }
     });
-    // Call the function through a macro, so that a parameter with the same name cannot shadow it.
-    // The macro's name doubles as a hint in the "function not found" error.
+    // Call the annotated function through `function_macro`, which expands to the function's name,
+    // so that a parameter with the same name cannot shadow it. If the function is not a free
+    // function, the compiler cannot find it, and the error shows the macro's name as a hint.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);

@@ -188,8 +188,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether each tokio runtime that uses this manager more than once gets its own
-    /// connection. Default: true, unless the application is built with `panic = "abort"`.
+    /// Sets whether each tokio runtime that sends five or more requests through this manager gets
+    /// its own connection. Default: true, unless the application is built with `panic = "abort"`.
     ///
     /// Acquires and releases then run on the caller's runtime, which is faster than going through
     /// the manager's background thread. With Redlock, each runtime opens one connection per server.

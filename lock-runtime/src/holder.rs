@@ -72,7 +72,8 @@ impl OpenTie {
         ValueParts::of(&self.value).function
     }
 
-    /// Returns the rest of [`OPEN_TIE_GRACE`], or `None` if it has elapsed.
+    /// Returns how much longer this transaction may stay open before a waiting call logs a warning,
+    /// or `None` if it is already overdue by [`OPEN_TIE_GRACE`] or more.
     pub(crate) fn grace_left(&self) -> Option<Duration> {
         OPEN_TIE_GRACE.checked_sub(self.overdue).filter(|left| !left.is_zero())
     }
@@ -130,8 +131,9 @@ pub struct WaitingProcess {
 /// The options that make a call hold its lock for a long time on purpose. Operators need them to
 /// tell such a lock from a stuck one.
 ///
-/// The lock's value stores them after the function name: `shop::project [leader ttl_ms=30000]`. A
-/// separate field would make the Redis scripts mistake the lock for a shared one.
+/// The lock's value stores them after the function name: `shop::project [leader ttl_ms=30000]`.
+/// They cannot have a tab-separated field of their own, because the Redis scripts take an extra
+/// field for the mode of a shared lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LongHold {
     pub(crate) is_leader: bool,

@@ -59,7 +59,7 @@ pub(crate) enum StoppedBy {
 /// Who may hold a lock at the same time as this call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LockMode {
-    /// Nobody.
+    /// No other call may hold the lock at the same time.
     Exclusive,
     /// All other calls with this mode.
     Shared,

@@ -23,8 +23,9 @@ use crate::telemetry::Telemetry;
 /// Requests must keep failing for this long before an outage is reported. A brief failure is
 /// normal, because servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// One request that takes this long to fail counts as an outage. Replacing a dead connection takes
-/// less time.
+/// If a single request takes this long to fail, an outage is reported at once, without waiting for
+/// `SHORTEST_OUTAGE`. Replacing a dead connection takes less time than this, so it is not reported
+/// as an outage.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Creates a claim for a new lease. The owner token comes from the operating system's random number
@@ -81,8 +82,8 @@ impl Granted {
             claim,
             fence: self.fences.first,
             deadline: deadline(self.sent, self.ttl),
-            // After a slow reply, the renewal time may have passed. Clamp it to avoid a false
-            // warning about a late renewal.
+            // After a slow reply, the renewal time may already have passed. Use `granted_at` in
+            // that case. Otherwise the first renewal would count as late, and log a false warning.
             next_renewal: next_renewal(self.sent, options).max(self.granted_at),
             granted_at: self.granted_at,
             hand_offs: HandOffBudget::NONE,
@@ -230,8 +231,9 @@ impl Acquirer {
     /// Logs a rate-limited warning if an open PostgreSQL transaction, tied to an earlier lease,
     /// blocks the lock. The caller may be blocking itself with its own transaction.
     ///
-    /// The warning normally comes only after a grace period. A call that does not wait has returned
-    /// by then, so it warns at once if the earlier lease had this manager's owner label.
+    /// Normally this warns only once the transaction has outlived its lease by `OPEN_TIE_GRACE`. A
+    /// call that does not wait would have returned by then. So it warns at once if the transaction
+    /// may be its own, that is, if the earlier lease had this manager's owner label.
     pub(crate) fn report_open_tie(
         &self,
         keys: &Keys,

@@ -127,7 +127,8 @@ impl CircuitBreaker {
         };
         let is_confirmed = outage.probes_since.is_some_and(|since| now.since(since) >= MIN_PROBING);
         if !is_confirmed || now.since(outage.since) < OPENS_AFTER {
-            // Keep probing for as long as this call may wait for the backend.
+            // The breaker is not open yet, so let the call through. Keep probing for as long as the
+            // call may wait for the backend, which is `NO_WAIT_TIMEOUT`.
             self.probe_until(&mut state, leases, now.plus(NO_WAIT_TIMEOUT));
             return Ok(());
         }
@@ -154,8 +155,9 @@ impl CircuitBreaker {
         outage.probes_until = outage.probes_until.max(until);
         leases.background.hedge_until(until);
         if !std::mem::replace(&mut state.is_probing, true) {
-            // Do not pass `leases`: the task would keep its own runtime alive after the manager is
-            // dropped.
+            // Pass the task only the context and the clock. `leases` also owns the background
+            // runtime, so a task that held `leases` would keep its own runtime alive after the
+            // manager is dropped.
             let probes = Arc::clone(self).send_probes(Arc::clone(&leases.context), leases.background.clock);
             leases.background.spawn(probes);
         }
@@ -216,7 +218,8 @@ impl CircuitBreaker {
         let request = AcquireRequest::new(PROBE_TTL);
         let reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT).await;
         match &reply {
-            // While the breaker is open, only probes can update the outage's reason.
+            // Keep the outage's reason up to date. While the breaker is open, only probes can do
+            // that.
             Err(failure) if is_outage(failure) => {
                 if let Some(outage) = &mut self.state.lock().outage {
                     outage.reason.clone_from(&failure.reason);

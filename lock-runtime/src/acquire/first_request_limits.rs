@@ -17,8 +17,8 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// How many readers of one lock may send their first request concurrently. A connection allows
-/// fewer requests in flight, so this costs no throughput.
+/// How many readers of one lock may send their first request concurrently. This limit does not
+/// reduce throughput, because a connection's own limit on requests in flight is lower.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 /// The maximum number of concurrent reads of cached results, across all locks. With an 80 ms round
 /// trip, this limit allows 25,000 calls per second, about what two cores can send.
@@ -77,8 +77,9 @@ impl Limit {
         if let Some(permit) = self.try_pass() {
             return Ok(Some(permit));
         }
-        // Get the semaphore before checking the flag. Otherwise `watch` could end in between, and
-        // leave this call on a new semaphore that no task watches.
+        // Get the semaphore before checking `is_watched`. When a `watch` task ends, it replaces the
+        // semaphore. In the opposite order, this call could see the flag still set and spawn no
+        // task, and then wait on the new semaphore, which no task watches.
         let permits = self.permits();
         if !self.is_watched.swap(true, Ordering::AcqRel) {
             background.spawn(Arc::clone(&self).watch(background.latency.at_least(STUCK_AFTER)));
@@ -100,8 +101,9 @@ impl Limit {
                 break;
             }
         }
-        // Reset the flag before replacing the semaphore. Otherwise a call could wait on the new
-        // semaphore with no `watch` task.
+        // Clear `is_watched` before replacing the semaphore. In the opposite order, a call could
+        // get the new semaphore while `is_watched` is still true. It would then start no `watch`
+        // task, although this one is about to end.
         self.is_watched.store(false, Ordering::Release);
         let stuck = std::mem::replace(&mut *self.permits.lock(), Arc::new(Semaphore::new(self.capacity)));
         stuck.close();

@@ -100,8 +100,10 @@ impl Acquirer {
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // An exclusive multi-key call may skip its first request if one of its keys is known to be
-        // held. The server would refuse that request anyway.
+        // `may_skip` is true for an exclusive multi-key call that may wait. Such a call first takes
+        // a permit, which limits how many calls wait for the same key. Further down, it skips its
+        // first request if one of its keys is known to be held, because the server would refuse
+        // that request.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -168,14 +170,17 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // A shutdown also ends this wait, because it fails the calls that hold the permits.
+        // Wait for a permit until `until`, without watching for a shutdown. A shutdown fails the
+        // calls that hold the permits, which frees the permits and so ends this wait too.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Limits how many calls of this process wait for the same key. Hold the returned permit until
-    /// the call stops waiting for its locks.
+    /// Waits for a permit from the semaphore of the most contended of `keys`. That semaphore limits
+    /// how many multi-key calls have an acquire task for the same key. Returns `None` if the call
+    /// may proceed without a permit. Hold the returned permit until the call stops waiting for its
+    /// locks.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -185,8 +190,8 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // No shutdown or outage check is needed here: both make the earlier calls fail, which frees
-        // their permits.
+        // Wait for a permit without checking for a shutdown or an outage. In both cases, the calls
+        // that hold the permits fail and free them, so this wait ends anyway.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -255,8 +260,9 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // If the deadline cut the last request short, report the previous failure, which is
-                // more informative.
+                // Give up. If `replies_until` has passed too, the last request was cut short by
+                // that deadline. Then report the `previous` failure, if any, because it says more
+                // than a timeout.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }

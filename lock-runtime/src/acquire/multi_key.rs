@@ -10,8 +10,9 @@ use crate::background::join_all::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer than this may have been sent twice, and one copy may still be on its
-/// way to the server. The threshold is raised for a slow server.
+/// `release` treats a release that takes longer than this as unconfirmed, even if it succeeded. A
+/// slow request may have been sent twice, and one copy may still be on its way to the server. The
+/// threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
 /// The locks that a claim holds while it requests the rest. Dropping this releases them in the
@@ -33,9 +34,10 @@ impl Drop for Taken<'_> {
 /// Acquires all locks of `claim`, or none. Sends one request for each group of locks that the
 /// backend can grant atomically.
 ///
-/// `busy_key` is the index of the key that blocked the previous attempt. If the call has a
-/// [reservation](super::reservation), `reserves` lists the key indices in locking order. The claim
-/// then keeps the earlier locks while it waits for a later one.
+/// `busy_key` is the index of the key that blocked the previous attempt. `reserves` is empty unless
+/// the call has a [reservation](super::reservation). In that case, it lists the indices of the keys
+/// in the order in which to lock them, and the claim keeps the locks that it already has while it
+/// waits for the next one.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -59,8 +61,10 @@ pub(super) async fn acquire(
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // All locks are now held. Request them again to get one fencing token and the full ttl.
-        // With a `request_number` above 1, a failure releases them all.
+        // All locks are now held, but only with the short ttl. The code below requests them again,
+        // to get one fencing token and the full ttl. Raise `request_number` to at least 2, which
+        // marks that request as repeated. If a repeated request fails, all of the claim's locks are
+        // released.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -80,8 +84,9 @@ enum Keeps {
     Earlier,
 }
 
-/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. With a
-/// single round, two competing claims could each get some of the keys, and both would fail.
+/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. The
+/// second round is sent only if the whole first round was granted. With a single round, two
+/// competing claims could each get some of the keys, and both would fail.
 ///
 /// The first round ends with the step that contains `busy_key`, the key that blocked the previous
 /// attempt. Without a `busy_key`, it has only the first step.
@@ -106,8 +111,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // On a slow server, request all locks in one round. Two rounds could make a non-waiting call
-    // time out.
+    // Request all locks in one round if the server is so slow that two rounds could time out. This
+    // applies only to a request that does not join the server's wait queue.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -115,8 +120,9 @@ async fn in_steps(
         busy_step.unwrap_or(0)
     };
     let (first, rest) = steps.split_at(last_of_first + 1);
-    // An earlier request may have queued the claim for any of its locks, so cancellation must clean
-    // up all of them.
+    // `taken` releases the `requested` steps if this future is cancelled. For a repeated request,
+    // that must be all steps and not just `first`, because an earlier request may have queued the
+    // claim for any of its locks.
     let requested = if request.is_repeated() { &steps } else { first };
     let mut taken = Taken {
         acquirer,
@@ -134,8 +140,11 @@ async fn in_steps(
             Keeps::Earlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // Release every step outside `kept` that was granted or queued. The backend cleans up
-        // refused and failed steps itself.
+        // Selects the steps to release:
+        // - A step with a reply is released if it is outside `kept` and was granted or queued. The
+        //   backend cleans up refused and failed steps itself.
+        // - A step without a reply was not requested this time. It is released if the request is
+        //   repeated, because an earlier request may have queued the claim for it.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
@@ -189,8 +198,9 @@ async fn acquire_each(
 /// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all
 /// replies are grants.
 ///
-/// `Queued` has the lowest priority. It tells the caller to send the same claim again, but after
-/// any `Busy` or error reply the caller must use a new claim.
+/// A final error wins, then any other error, then `Busy`, then `Queued`. `Queued` comes last
+/// because it tells the caller to send the same claim again. If any reply is `Busy` or an error,
+/// the caller must use a new claim instead.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
@@ -212,8 +222,9 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     reply
 }
 
-/// Releases the locks in `steps` and waits for the replies. Returns false on timeout, or if a
-/// release request may still reach the server later.
+/// Releases the locks in `steps` and waits for the replies. Returns false if a release timed out,
+/// failed, or was slow (see [`SLOW_RELEASE`]). In these cases, a release request may still reach
+/// the server later.
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);

@@ -33,8 +33,9 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// Records that the key at index `busy` is held. `latency` is how long the refused request
-    /// took.
+    /// Records that a request was refused because another caller holds the key at index `busy`.
+    /// Starts a reservation if that key blocks the call again after another key did. `latency` is
+    /// how long the refused request took.
     pub(super) fn record_refusal(&mut self, keys: &Keys, busy: usize, latency: Duration, now: BootInstant) {
         if self.waited_for.last() == Some(&busy) {
             return;
@@ -43,8 +44,9 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // Waiting for a different key costs a few more round trips, so extend the reservation.
-            // The limit ensures that the reservation still expires.
+            // A reservation is running, and a different key now blocks the call. Switching to that
+            // key costs a few more round trips, so extend the reservation. Allow only as many
+            // extensions as there are keys, so that the reservation still expires.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }

@@ -34,12 +34,14 @@ use crate::options::{Caller, LockMode};
 /// The initial ttl of a lock that a release passes to a waiting process, not counting server
 /// latency. It is short, because the waiter may have died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the acquire task waits for one slow caller before it serves the other waiters.
+/// How long the acquire task waits for a slow caller before it serves the other waiters. For
+/// example, the first waiter sends its own request, and its future may no longer be polled.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// How late a poll may be before the task loses its wait queue position.
+/// The task keeps its position in the server's wait queue only while it keeps polling. This is how
+/// late a poll may be before that position expires.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
@@ -102,8 +104,9 @@ impl AcquireTask {
         }
     }
 
-    /// Waits while the first waiter sends its own request. Skips that waiter after a timeout, so
-    /// that an unpolled future cannot block the queue.
+    /// Waits while the first waiter sends its own acquire request. After a timeout, removes that
+    /// waiter from the queue until it rejoins. Otherwise a caller that stops polling its future
+    /// would block all waiters behind it.
     async fn wait_for_first_try(&self) {
         let patience = self.acquirer.background().latency.at_least(CALLER_TIMEOUT);
         if !self.wait_for_change(patience).await {
@@ -132,7 +135,8 @@ impl AcquireTask {
 
 impl Drop for AcquireTask {
     fn drop(&mut self) {
-        // If the task panicked or its runtime shut down, nothing else would serve these waiters.
+        // Fail all waiters that are still in the queue. If the task panicked or its runtime shut
+        // down, nothing else would request the lock for them.
         let abandoned = self.with_queue(|queue| queue.task_ended(&self.changed).then(|| queue.remove_if(|_| true)));
         for waiter in abandoned.unwrap_or_default() {
             let reason = "the wait for the lock was interrupted, because the lock manager's background task panicked or its runtime shut down; look for an earlier panic message";
@@ -155,7 +159,8 @@ struct TaskClaim<'a> {
     is_stored: bool,
     position_ttl: Duration,
     /// True if a reply granted the lock, but the claim must request it again because the waiter
-    /// needs a different ttl.
+    /// needs a different ttl. The claim holds the lock meanwhile, so its lock value must not
+    /// change: Redis identifies the holder by that value.
     was_granted: bool,
     /// A waiter in this process has received the claim's lease.
     is_held_here: bool,
@@ -180,10 +185,11 @@ impl<'a> TaskClaim<'a> {
     }
 
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
-    /// `None` if the backend stores nothing for the claim.
+    /// `None` if there is nothing to release on the server (`is_stored` is false).
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // Retry a failed release until the claim must have expired: `position_ttl` in the wait
-        // queue, plus `ttl` as the holder.
+        // Retry a failed release for as long as the claim could still be on the server. It can stay
+        // in the wait queue for `position_ttl`, be granted the lock at the last moment, and then
+        // hold it for `ttl`.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -265,8 +271,9 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // It is another task's turn to poll this lock. Give up this task's place in the
-                // backend's wait queue, or it would block the other task.
+                // Drop the claim, which gives up this task's place in the backend's wait queue. It
+                // is another task's turn to poll this lock, and the old place would block that
+                // task.
                 self.replace_claim();
                 None
             }
@@ -291,9 +298,9 @@ impl<'a> Acquisition<'a> {
         {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
         }
-        // Show the current waiter's function in the lock's value, because the original waiter may
-        // have left. Never change the value while the claim holds a lock: Redis identifies the
-        // holder by that value.
+        // Update the labels in the lock's value to those of `receiver`, because the original waiter
+        // may have left. Skip this if the claim holds a lock (`was_granted`, or a reservation):
+        // Redis identifies the holder by that value, so it must not change.
         if !self.claim.was_granted
             && self.reservation.until.is_none()
             && let Some(receiver) = self.receiver()
@@ -336,15 +343,16 @@ impl<'a> Acquisition<'a> {
 
     fn replace_claim(&mut self) {
         if self.claim.requests > 0 {
-            // The new claim subscribes before the old one is dropped, so that no notification is
-            // missed.
+            // Assign over the old claim instead of dropping it first. `TaskClaim::new` then
+            // subscribes while the old claim is still subscribed, so no notification is missed.
             self.claim = TaskClaim::new(&self.task.acquirer, &self.waiter, self.claim.ttl);
         }
     }
 
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // Do not hand off to readers, because they would overtake waiting writers.
+        // `hands_off` makes the request reserve extra fencing tokens, one for each later hand-off.
+        // Readers get no hand-offs, because they would overtake waiting writers.
         let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
@@ -418,8 +426,9 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // Poll without waiting for a turn: this call has reserved another contended lock, and
-            // blocks that lock's waiters meanwhile.
+            // Poll `key` without waiting for a turn. This call already holds another contended lock
+            // as part of its reservation, so any delay here would also delay the waiters of that
+            // lock.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name != name) {
             let turns = &task.acquirer.waiters.turns;
@@ -434,7 +443,9 @@ impl<'a> Acquisition<'a> {
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-                // Wake up in time to warn about a tied transaction that blocks the lock.
+                // If a tied transaction blocks the lock, `grace` is the time until a warning about
+                // it is due. Retry no later than that, because the warning is logged when a request
+                // is refused.
                 let grace = holder.as_ref().and_then(|holder| holder.tie.as_ref()?.grace_left());
                 let check_delay = grace.map_or(check_delay, |left| check_delay.min(left));
                 // Add 1 ms, because servers round the remaining ttl down.
@@ -476,8 +487,10 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // If a waiter has timed out, skip the read: its one remaining request must be the acquire.
-        // That waiter reads the cached result itself if the acquire is refused.
+        // Skip the read if no waiter uses `once` (`awaits_result`). Also skip it if a waiter has
+        // timed out (`is_overdue`): that waiter only waits for one more reply, so the next request
+        // must be the acquire. If the acquire is refused, the waiter reads the cached result
+        // itself.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }

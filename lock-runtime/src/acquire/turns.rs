@@ -36,8 +36,9 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks that wait for their turn to poll one lock. A task with an older call does not preempt
-/// the polling task, which already has a position in the server's wait queue.
+/// The acquire tasks that wait for their turn to poll one lock. The task that is polling keeps its
+/// turn even if a task with an older call arrives, because it already has a position in the
+/// server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
@@ -55,15 +56,18 @@ struct TurnQueue {
     entry: Entry,
 }
 
-/// Limits how many calls for this key may start an acquire task.
+/// Limits how many calls for this key may start an acquire task. Each of them needs a permit of
+/// this semaphore.
 ///
-/// Once no task polls the key, the `Entry` is dropped and lets all blocked calls through. Otherwise
-/// calls that now wait for other keys would keep their permits and block the rest.
+/// Once no task polls the key, the `Entry` is dropped. That closes the semaphore, so all calls that
+/// wait for a permit proceed. Otherwise they would stay blocked by calls that now wait for other
+/// keys but still hold their permits.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
-    /// Counts the calls that wait for a permit. The `Arc`'s references are this `Entry`, the permit
-    /// holders and the waiting calls.
+    /// Counts the calls that wait for a permit. This `Entry`, each permit holder and each waiting
+    /// call own one reference to the `Arc`. Subtracting the first two from the reference count
+    /// leaves the waiting calls.
     fn waiting_calls(&self) -> u64 {
         let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
         (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
@@ -108,9 +112,12 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Returns the name of the [`TurnQueue`] for `key`. Readers and writers get separate queues.
-/// Otherwise a writer behind a polling reader could not join the server's wait queue, and later
-/// readers could overtake the writer.
+/// Returns the name of the [`TurnQueue`] for `key`. The name includes `mode`, so that readers and
+/// writers take turns separately.
+///
+/// Only the task whose turn it is joins the server's wait queue. If a writer had to wait for a
+/// reader's turn to end, the server would not know about the writer, and later readers could
+/// overtake it.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
@@ -132,8 +139,9 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that limits the acquire tasks for the most contended of `keys`, or
-    /// `None` if no task polls any of them.
+    /// Returns the semaphore that limits how many calls for one key may start an acquire task. Each
+    /// key that a task polls has such a semaphore, and this picks the key in `keys` with the most
+    /// waiting tasks. Returns `None` if no task polls any of `keys`.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -226,7 +234,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Takes the `expects_release` flag. Returns false if it is not this task's turn.
+    /// Returns the queue's `expects_release` flag, and clears it. If this task is still waiting for
+    /// its turn, returns false and leaves the flag unchanged.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

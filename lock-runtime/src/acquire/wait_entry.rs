@@ -104,16 +104,16 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // The call has timed out. It may still wait briefly for the reply to one last acquire
-        // request.
+        // The call has timed out. If `request_last_reply` returns `Some`, the acquire task makes
+        // one last attempt, and the call waits up to `REPLY_GRACE` for the reply.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // The last request timed out. If the server recently reported the lock as held, assume
-            // that the server is just slow, and report a conflict. Otherwise report a backend
-            // error.
+            // The last request got no reply in time. Return a backend error, unless the server
+            // reported the lock as held within the last `patience`. In that case, assume that the
+            // server is just slow, and return the conflict error below.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 let reason =
@@ -153,8 +153,9 @@ impl<'a> WaitEntry<'a> {
 impl Drop for WaitEntry<'_> {
     fn drop(&mut self) {
         self.end_first_request();
-        // Leave the queue only if the wait has no outcome yet. Whoever sends the outcome also
-        // removes the waiter.
+        // `self.outcome` is the receiver, and it is `Some` until the caller has received an
+        // outcome. After that, there is no need to leave the queue, because whoever sends the
+        // outcome also removes the waiter.
         if let Some(outcome) = self.outcome.take() {
             self.wake(self.with_queue(|queue| queue.leave(&self.waiter)));
             drop(outcome);

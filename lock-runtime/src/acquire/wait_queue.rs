@@ -27,20 +27,25 @@ pub(super) struct WaitQueue {
     /// The number of semaphore callers that are making their first attempt themselves. They join
     /// `waiters` only if that attempt finds no free permit.
     first_requests: u32,
-    /// True if the batch in flight covers all waiters and leaves room for more holders. A new
-    /// caller may then skip the queue.
+    /// True if the batch of acquire requests in flight includes all waiters, and is smaller than it
+    /// could be. A new caller may then send its own request instead of waiting in the queue (see
+    /// `may_try`).
     has_room: bool,
     /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
     batch_end: Option<BootInstant>,
-    /// The maximum size of the next batch of acquire requests. Readers behind a waiting writer are
-    /// refused, and resending all their requests after each writer would take quadratic time.
+    /// The maximum size of the next batch of acquire requests, or `None` for no limit. `end_batch`
+    /// sets a limit when the server refuses part of a batch, as it does for readers behind a
+    /// waiting writer. Without the limit, the requests of all those readers would be resent after
+    /// each writer, which takes quadratic time.
     batch_limit: Option<usize>,
-    /// Added to the acquire task's arrival time, to move the task back in the server's wait queue.
-    /// It is the latency of the last batch's first refused request, or zero.
+    /// Added to the arrival time that the acquire task reports to the server, which moves the task
+    /// back in the server's wait queue. It is the time until the first refusal in the last batch,
+    /// or zero if there was none.
     ///
-    /// If a writer arrived between the task and its batch of readers, the server refuses the batch.
-    /// Unless the task also moves behind that writer, readers get the lock one at a time.
+    /// Suppose that a writer arrives after the task, but before the task's batch of readers. The
+    /// server grants the task's own request, but refuses the batch. If the task stayed ahead of the
+    /// writer, this would repeat, and the readers would get the lock one at a time.
     position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
@@ -50,8 +55,9 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Blocks the release of a lease that was handed off to the last waiter, until the acquire task
-    /// has left the backend's wait queue.
+    /// Set when a lease is handed off to the last waiter. The acquire task drops this guard after
+    /// it has left the backend's wait queue. The release of that lease waits for the drop before it
+    /// returns.
     awaited_release: Option<DropGuard>,
 }
 
@@ -91,9 +97,13 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own acquire request instead of queueing. For a
-    /// semaphore, at most `permits` callers may do so at once, because the server would refuse the
-    /// rest.
+    /// Returns true if a new caller may send its own acquire request instead of queueing. Both
+    /// conditions must hold:
+    ///
+    /// - The queue is idle, or the batch in flight covers all waiters and leaves room for more
+    ///   holders (`has_room`).
+    /// - For a semaphore, fewer than `permits` callers are already sending their own request
+    ///   (`first_requests`). The server would refuse any more.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -137,12 +147,14 @@ impl WaitQueue {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // `skip_first` removed this waiter for being slow. Put it back at the front, but
-                // behind a waiter that is sending its own request.
+                // This waiter was first, but `skip_first` removed it for being slow. Put it back at
+                // index 0, or at index 1 if the current first waiter is still sending its own
+                // request (`first_tries`).
                 usize::from(self.first_tries)
             } else {
-                // A shared, semaphore or multi-key call joins the queue only after its own attempt.
-                // Those attempts can end in any order, so insert the call by its start time.
+                // A shared, semaphore or multi-key call is not in the queue yet: it joins only
+                // after its own attempt. A later call may finish its attempt sooner, so insert this
+                // call by its start time instead of appending it.
                 let is_earlier = |other: &Arc<Waiter>| other.started <= waiter.started;
                 self.waiters.iter().rposition(is_earlier).map_or(0, |index| index + 1)
             };
@@ -166,8 +178,9 @@ impl WaitQueue {
     /// Returns `None` if the waiter should give up now instead.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // Keep waiting if the waiter's request is in flight. Under high contention, giving up now
-        // would waste most grants.
+        // `is_in_batch` means that a request for this waiter is in flight. The waiter then waits
+        // for the reply, even if the lock was recently reported as held. If it gave up now, its
+        // grant would go unused, and under high contention that would happen to most grants.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -176,7 +189,8 @@ impl WaitQueue {
         Some(self.wake_if(true))
     }
 
-    /// Returns true if `waiter` is in this queue and a reply may still arrive for it.
+    /// Returns true if `waiter` is in this queue and somebody still requests the lock, so that a
+    /// reply may arrive: either the first waiter by itself (`first_tries`), or the acquire task.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
@@ -194,8 +208,8 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the `awaited_release` guard. Drop it after leaving the backend's wait queue, or when a
-    /// new waiter arrives.
+    /// Takes the `awaited_release` guard. The acquire task must drop it once it has left the
+    /// backend's wait queue, or when a new waiter arrives.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -206,8 +220,8 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it is still acquiring without the acquire task, so that a slow
-    /// caller cannot block the others. That waiter rejoins later.
+    /// Removes the first waiter if it is still sending its own request (`first_tries`), so that a
+    /// slow caller cannot block the others. That waiter rejoins the queue in `end_first_try`.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }

@@ -150,12 +150,15 @@ impl HandOff for WaitQueues {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // Hand off only to callers that started before the grant. If the server has since lost the
-        // lock, a newer caller may have seen another holder's larger fencing token, and must not
-        // get a smaller one.
+        // Hand off only to callers that started before the grant (`until` is the time of the grant
+        // plus `HAND_OFF_PERIOD`). The server may have lost the lock since then, and granted it to
+        // another holder with a larger fencing token. A newer caller may have seen that token, so
+        // it must not get our smaller one.
         let was_there = |waiter: &Waiter| waiter.started.plus(HAND_OFF_PERIOD) <= until;
-        // The lock's value shows operators the holder's leader flag and `hold_at_least`. A hand-off
-        // keeps that value, so the waiter must have the same settings.
+        // `is_alike` requires the waiter to have the same `long_hold` label as the lease. That
+        // label is part of the lock's value, and shows operators the leader flag and
+        // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
+        // for the new holder.
         let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -198,9 +201,12 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the lease's ttl and remaining time suit `waiter`. The waiter must renew, because
-/// part of the ttl is used up. It must also use the same ttl, or its renewal could shorten the
-/// lease.
+/// Returns true if `lease` may be handed off to `waiter`. All of these must hold:
+///
+/// - The waiter uses the same ttl as the lease. Otherwise its renewal could shorten the lease.
+/// - The waiter has renewals turned on (`renew_every`), because part of the ttl is already used up.
+/// - The waiter has not timed out.
+/// - The lease is valid for at least `min_remaining`.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -82,8 +82,9 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // A dropped request does not use up its key's turn. Otherwise the key's next
-                // request would go stale while it waits for all other keys.
+                // This request is dropped, so keep its key at the front of the round-robin order in
+                // `turns`. At the back, the key's next request would wait for all other keys, and
+                // would go stale too.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

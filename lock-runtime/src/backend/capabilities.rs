@@ -38,7 +38,8 @@ pub(crate) struct Capabilities {
     pub(crate) long_renewal_window: Option<Duration>,
     /// Retries failed releases in the background. A shutdown waits for these retries.
     ///
-    /// [`ReleaseRetries::start`] also gives the backend its background runtime.
+    /// The backend also gets its background runtime through this field: [`ReleaseRetries::start`]
+    /// stores the runtime in a reference that the backend shares.
     pub(crate) releases: ReleaseRetries,
 }
 

@@ -57,7 +57,7 @@ impl Claim {
 /// operators.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct OwnerToken {
-    /// Unique for each lease.
+    /// Identifies the claim on the server. A lease that is handed off keeps the same token.
     pub(crate) token: Uuid,
     /// The manager's owner label.
     pub(crate) owner: Arc<str>,

@@ -60,8 +60,9 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
     pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
         match &reply {
             Err(error) if error.applied == Applied::Unknown && !matches!(self.in_flight, InFlight::Nothing) => {}
-            // This request did not get the lock, but an earlier request of the same claim may have
-            // left a position in the server's wait queue.
+            // Set `Position`, so that `drop` removes the claim from the server's wait queue. This
+            // request did not get the lock, but an earlier request of the same claim may have
+            // joined that queue.
             Err(_) | Ok(Acquired::Busy(_)) if self.request.is_repeated() => self.in_flight = InFlight::Position,
             Ok(_) | Err(_) => self.in_flight = InFlight::Nothing,
         }
@@ -85,9 +86,9 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // Retry the release for as long as the claim could hold the lock. The server can grant the
-        // lock until the claim's wait queue position expires, and the grant then lasts for up to
-        // one ttl.
+        // `ttl` is how long the release is retried: as long as the claim could hold the lock. A
+        // waiting claim can still be granted the lock for `position_ttl`, and that grant then lasts
+        // for up to `request.ttl`.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {

@@ -113,8 +113,9 @@ pub(crate) enum Applied {
     Unknown,
 }
 
-/// Formats `error` as a suffix for an error message. An OS error goes in parentheses, so that
-/// [`LockError::backend`] can strip it and keep it only as the source.
+/// Formats `error` as a suffix for an error message: ` (error)` for an OS error, otherwise
+/// `: error`. [`LockError::backend`] removes the form with parentheses from the message, so an OS
+/// error appears only as the source of the `LockError`.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),

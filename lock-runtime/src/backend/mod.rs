@@ -151,7 +151,8 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// The latency of the last request. A slow client gets more time to take a released lock.
+    /// The latency of the last request. The higher it is, the longer the server keeps a released
+    /// lock for this claim, so that a slow client has time to acquire it.
     pub(crate) latency: Duration,
 }
 

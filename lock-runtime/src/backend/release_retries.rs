@@ -22,16 +22,18 @@ use crate::mutex::Mutex;
 /// be slow.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long to keep resending a confirmed release, in case a delayed acquire arrives later and
-/// takes the lock again. Must exceed the 5 s for which TCP retransmits (`TCP_USER_TIMEOUT`).
+/// How long to keep resending a release after the server has confirmed it. An acquire whose reply
+/// never came may still be on its way, and would take the lock again if it arrived after the
+/// release. Must exceed the 5 s for which TCP retransmits that acquire (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
-/// How long to retry a release while the server hangs. The server may still run a pending acquire
-/// when it resumes.
+/// The longest time to retry a release whose requests time out. The server may be hanging, and when
+/// it resumes, it may still run the acquire that this release must undo.
 const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many owner tokens [`ReleaseRetries::is_released`] remembers. This should exceed the number
-/// of releases in flight, so that a token is not forgotten before its release reaches the server.
+/// How many released owner tokens [`ReleaseRetries::is_released`] remembers. An acquire can find
+/// the lock still held by one of these tokens, because the release has not reached the server yet.
+/// That must not count as a conflict, so this limit should exceed the number of releases in flight.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -68,8 +70,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// The pending reply to a release that was sent after the acquire. The acquire can arrive late
-    /// only if this release fails.
+    /// A release was already sent after the acquire, and this future is its reply. If that release
+    /// succeeds, the acquire can no longer arrive late. If it fails, this is like `Possible`.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -91,7 +93,8 @@ impl ReleaseRetries {
         }))
     }
 
-    /// Sets the runtime for release retries, and for the backend's connections and timers.
+    /// Sets the runtime on which releases are retried. The backend shares the `RuntimeRef` that it
+    /// passed to `new`, so this also sets the runtime for its connections and timers.
     pub(crate) fn start(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.runtime.set(runtime);
     }
@@ -122,9 +125,9 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases a lock, and retries briefly on errors. On failure, returns the error and what is
-    /// left of `after`. Pass both to [`release_later`](Self::release_later) to keep retrying in the
-    /// background.
+    /// Releases a lock, and retries briefly on errors. On failure, returns the error and `after`,
+    /// with the elapsed time subtracted from its delay. Pass both to
+    /// [`release_later`](Self::release_later) to keep retrying in the background.
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -181,8 +184,12 @@ impl ReleaseRetries {
 
     /// Retries a release in the background until the server replies or `ttl` elapses.
     ///
-    /// If a delayed acquire may still take the lock, pass a non-zero `resend_for`. The release is
-    /// then resent for that long after the reply, and timeouts extend the deadline.
+    /// Pass a non-zero `resend_for` if a delayed acquire may still take the lock after the release.
+    /// This has two effects:
+    ///
+    /// - After the first reply, the release is resent for up to `resend_for`.
+    /// - Before the first reply, each timeout can extend the retries beyond `ttl`, because a
+    ///   hanging server may still run the acquire when it resumes.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -207,8 +214,8 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Check for shutdown before sending, so that a shutdown during this send still gets
-                // one last retry.
+                // Read `is_last` before the send, not after it. If a shutdown cancels `last_call`
+                // during this send, the loop then still makes one more attempt.
                 let is_last = retries.0.last_call.is_cancelled();
                 let sent = clock.now();
                 let reply = send(after.later(sent.since(started)), REPLY_TIMEOUT).await;
@@ -220,8 +227,10 @@ impl ReleaseRetries {
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(resend_for));
                 }
-                // The release timed out, so the server may be hanging. Extend the deadline, because
-                // the server could still run the acquire when it resumes.
+                // Extend `deadline` if this release timed out and none has been confirmed yet: the
+                // server may be hanging. A non-zero `resend_for` means that an acquire may still be
+                // on its way. The server could run it when it resumes, so the retries must last
+                // until then.
                 if !has_reply && !resend_for.is_zero() && now.since(sent) >= RESULT_TIMEOUT {
                     deadline = deadline.max(now.plus(LATE_REQUEST_PERIOD).min(started.plus(MAX_HANG)));
                 }

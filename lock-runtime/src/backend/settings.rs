@@ -47,8 +47,9 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // Connecting on a tokio runtime that has no I/O driver panics. The backend normally
-            // catches that panic, but cannot with `panic = "abort"`, so the default is false there.
+            // Default to false with `panic = "abort"`. Connecting on an application's tokio runtime
+            // panics if that runtime has no I/O driver, and the backend can catch the panic only if
+            // it unwinds.
             runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,

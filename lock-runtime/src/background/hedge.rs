@@ -9,7 +9,8 @@ use crate::background::runtime::RuntimeRef;
 
 /// [`hedged`] starts an extra connection attempt this often. Each extra attempt has this timeout.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// The minimum interval between extra attempts, in round trips. One attempt takes up to eight round
+/// The interval between extra attempts is at least this many times the server's latency. The
+/// interval is also the timeout of each extra attempt, and connecting takes up to eight round
 /// trips.
 const ROUND_TRIPS: u32 = 9;
 

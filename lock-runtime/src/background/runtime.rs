@@ -27,7 +27,8 @@ use crate::background::timer::{DriverGuard, Timer, TimerKey};
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     pub(crate) latency: Latency,
-    /// Hedging is enabled until this [`BootInstant`], stored as nanoseconds.
+    /// Until this time, extra connection attempts run in parallel with one that hangs (see
+    /// `hedge.rs`). It is a [`BootInstant`], stored as nanoseconds.
     hedge_until: AtomicU64,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
@@ -101,7 +102,9 @@ impl BackgroundRuntime {
                 waker = Some(context.waker().clone());
                 alarm.set(limit, context.waker());
             }
-            // Set the alarm before checking `is_stopped`, or a concurrent `stop` could be missed.
+            // Check `is_stopped` only after setting the alarm above. `stop` wakes only the alarms
+            // that are already set, so a `stop` between an earlier check and `alarm.set` would
+            // never wake this future.
             if self.clock.now() >= limit || self.is_stopped() {
                 return Poll::Ready(Err(Elapsed));
             }
@@ -299,8 +302,9 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
-            // Delay this thread's exit briefly, so that the process does not end before the future
-            // completes.
+            // Finish the future on the background thread, which dies with the process. While
+            // `in_progress` exists, the current thread delays its exit briefly, so that the process
+            // does not end before the future completes.
             let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);

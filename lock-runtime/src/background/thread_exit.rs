@@ -21,7 +21,8 @@ thread_local! {
     static THIS_THREAD: UnfinishedReleases = UnfinishedReleases::of_this_thread();
 }
 
-/// Counts unfinished releases by the weak count of this `Arc`.
+/// Counts unfinished releases. Each `ReleaseInProgress` holds a `Weak` to this `Arc`, so the weak
+/// count is the number of unfinished releases.
 struct UnfinishedReleases(Arc<()>);
 
 /// A release counts as unfinished until this guard is dropped.

@@ -164,8 +164,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Schedules the driver task's wake-up for the earliest due time, and returns it. Keeps a
-    /// pending wake-up that is earlier.
+    /// Sets and returns the time at which the driver task wakes next. This is the due time of the
+    /// first entry, unless an earlier wake-up is already planned and still lies in the future.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state.lock();
         state.sort();

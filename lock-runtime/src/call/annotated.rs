@@ -116,8 +116,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends `text` and the percent-encoded `value` to the key, so that a template such as
-    /// `"order:<id>"` expands to one method call.
+    /// Appends `text` and then the percent-encoded `value` to the key. It takes both, so that the
+    /// macro needs only one method call for a template such as `"order:<id>"`.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);

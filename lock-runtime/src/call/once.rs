@@ -68,8 +68,9 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
 pub struct Once {
     /// How long a result is cached.
     pub ttl: Duration,
-    /// The `type_name` of a helper declared inside the annotated function. It includes the
-    /// function's path and a method's `Self` type.
+    /// Identifies the annotated function, including a method's `Self` type. The macro declares a
+    /// helper function `__here` inside the annotated function, and this is the helper's
+    /// `type_name`.
     pub inner_item: &'static str,
     /// The paths that the function had before it was renamed or moved.
     pub formerly: &'static [&'static str],

@@ -109,8 +109,9 @@ pub trait Fallible: Sized {
     type Value;
     /// The `E` of `Result<T, E>`.
     type Error;
-    /// Returns the function `by` unchanged, with `Self` as its return type. Generic code cannot
-    /// prove that `Self` is `Result<Self::Value, Self::Error>`.
+    /// Returns `by` unchanged, but typed as a function that returns `Self`. `by` converts a
+    /// `LockError` to the annotated function's result. Generic code needs this method, because it
+    /// cannot prove that `Self` is `Result<Self::Value, Self::Error>`.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// Returns `Ok(value)`.
     fn success(value: Self::Value) -> Self;
@@ -158,8 +159,9 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Returns `Err(error)`. A literal `Err(…)` in the generated code would make type errors differ
-/// between machines: the compiler quotes `core` only if `rust-src` is installed.
+/// Returns `Err(error)`. The generated code calls this instead of writing `Err(…)`, so that type
+/// errors read the same on every machine. For a literal `Err(…)`, the compiler's message quotes the
+/// source of `core`, but only if `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }

@@ -48,7 +48,8 @@ impl Held {
     /// Guesses whether this entry is a lock or unrelated data. `is_named` is true if the operator
     /// chose the namespace.
     ///
-    /// An entry without an acquisition time counts as unrelated data if:
+    /// An entry with an acquisition time (`since`) is always a lock. An entry without one is
+    /// assumed to be another client library's lock, unless:
     ///
     /// - the namespace is empty (it matches every key) and the operator did not choose it, or
     /// - the key contains `distributed-lock:`, the prefix of this library's internal data.

@@ -15,7 +15,8 @@ pub(super) fn report(as_json: bool, object: &Value, line: &str) -> io::Result<()
     if as_json { print_line(object) } else { print_line(line) }
 }
 
-/// A table that is printed in batches of rows. Its columns never become narrower.
+/// A table that is printed in batches of rows. `widths` is kept between batches, so a later batch
+/// can widen a column, but never narrows it.
 pub(super) struct Table<const N: usize> {
     /// `None` once the titles are printed.
     titles: Option<[String; N]>,

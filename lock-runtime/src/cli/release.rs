@@ -22,8 +22,9 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) ->
     };
     let own_key = held.holder.key().as_str();
     if yes && own_key != key {
-        // We guessed that a key like `shop:1` means `1` in the namespace `shop:`. With `--yes`, the
-        // operator cannot confirm that guess.
+        // `key` includes the namespace: for example, `shop:1` was taken to mean the key `1` in the
+        // namespace `shop:`. That is only a guess, and `--yes` skips the prompt where the operator
+        // would confirm it, so refuse.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {own_key:?}`",
             held.namespace
@@ -40,8 +41,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) ->
         eprintln!("the holder has already released {own_key:?}; nothing was done");
         return Ok(Outcome::Nothing);
     }
-    // A tied transaction may still hold the lock. `inspect` reports ties only for ended leases, so
-    // inspect again.
+    // Inspect the lock again, because an open tied transaction may still hold it. The first
+    // `inspect` could not show that: it reports a tie only after the lease has ended.
     if let Some(holder) = locks.inspect(key).await?
         && let Some(tie) = holder.open_tie()
     {

@@ -38,8 +38,9 @@ pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String
         ("port", "PGPORT", hosts.contains(':')),
         ("dbname", "PGDATABASE", path.len() > 1),
     ] {
-        // Ignore the environment variable if the query sets this parameter, or if a `service` is
-        // set: the service file takes precedence over `PGHOST`, `PGPORT` and `PGDATABASE`.
+        // Ignore the environment variable if `parameters` already contains `name` or `service`. A
+        // `service` counts because its service file takes precedence over `PGHOST`, `PGPORT` and
+        // `PGDATABASE`.
         let is_set = parameters.iter().any(|(other, _)| [name, "service"].contains(other));
         if is_postgres && !is_in_address && !is_set {
             parameters.extend(variable(variable_name).map(|value| (name, value)));

@@ -98,8 +98,9 @@ pub(super) async fn run(target: &Target, key: &str, with_value: bool, as_json: b
         }
         is_found = true;
     }
-    // Never report the key as free if a read failed. Failed reads of jobs or dead letters only
-    // cause a warning, because the Redis user may lack permission for them.
+    // If nothing was found and a read failed, return the error instead of reporting the key as
+    // free. Reads of jobs and dead letters are exempt (`is_required` is false), because the Redis
+    // user may lack permission for them. Their failures only cause the warning below.
     let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
     if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
         return Err(failures.swap_remove(index).1.into());

@@ -38,12 +38,15 @@ impl Status {
         if let Some(hold_at_least) = hold_at_least {
             let left = hold_at_least.saturating_sub(held_for);
             let is_kept = if holders > 1 {
-                // With several holders, `remaining` may belong to another holder, so ignore it.
+                // With several holders, `remaining` may be another holder's ttl. So check only
+                // whether this holder's `hold_at_least` has time left.
                 !left.is_zero()
             } else {
-                // More than one ttl remains only if `hold_at_least` extended the lease. Near the
-                // end of `hold_at_least`, a finished call looks like a running one. Assume that
-                // only a leader is still running.
+                // The lock counts as kept by `hold_at_least` in two cases:
+                // - `remaining > ttl`: only `hold_at_least` can extend a lease beyond one ttl.
+                // - `0 < left <= ttl`: this close to the end of `hold_at_least`, `remaining` does
+                //   not show whether the call has finished. Assume that it has, unless it is a
+                //   leader.
                 remaining > ttl || (!left.is_zero() && left <= ttl && !is_leader)
             };
             if is_kept {

@@ -118,8 +118,9 @@ impl Target {
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
     ///
-    /// If the namespace `a:` appears in the first `FIRST_KEYS` keys and `a:b:` only later, the
-    /// locks of `a:b:` are reported under `a:`.
+    /// A nested namespace can be misreported, because locks are assigned to the namespaces found in
+    /// the first `FIRST_KEYS` keys where possible. If `a:` is found there and `a:b:` only later,
+    /// the locks of `a:b:` are reported under `a:`.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -144,8 +145,9 @@ impl Target {
         };
         let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // The namespaces whose locks are visited during this scan. Namespaces found after the first
-        // `FIRST_KEYS` keys need a second scan.
+        // `early` is the set of namespaces whose locks this first scan visits. It is `None` until
+        // the scan has read `FIRST_KEYS` keys, and does not change after that. The locks of
+        // namespaces that are found later are visited by the second scan below.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await.map_err(failed)? {
             found.extend(page.namespaces);
@@ -164,8 +166,9 @@ impl Target {
                 locks.visit(page.names, &found).await?;
             }
         }
-        // Report errors only for namespaces that the scan found. The default namespace is read even
-        // if it was not found, and the database user may have no permission for it.
+        // Report an error only if its namespace is in `found`. `with_default` adds the default
+        // namespace even if the scan did not find it, and reading it fails if the database user has
+        // no permission for it.
         let failure = found.iter().find_map(|namespace| locks.failures.remove(namespace));
         failure.map_or(Ok(()), |error| Err(error.into()))
     }
@@ -266,8 +269,9 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Returns `found` plus the default namespace. A scan can miss the default namespace: it looks for
-/// fencing tokens, which other lock libraries do not write.
+/// Returns `found` plus the default namespace. The scan finds namespaces by their fencing tokens,
+/// which other lock libraries do not write. So it misses the default namespace if only those
+/// libraries use it.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()

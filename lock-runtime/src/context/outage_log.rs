@@ -58,7 +58,8 @@ impl Outage {
 
 impl ManagerContext {
     /// Logs a failure, with rate limiting. If the operation will be retried, create its
-    /// [`FailureGuard`] first. Otherwise any reply would be logged as a recovery.
+    /// [`FailureGuard`] before this call. Without a guard, a reply to any other request would be
+    /// logged as the end of the outage, although this operation still fails.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);

@@ -32,10 +32,10 @@ struct Found {
     read: Read,
 }
 
-/// The logical time at which a cache read began, counted in subscriptions.
+/// When a cache read began, as the value of the counter `State::subscriptions` at that moment.
 ///
-/// A waiter ignores reads that began before it subscribed. They may return a result that `forget`
-/// has already deleted.
+/// A waiter compares this with its own `number`, to ignore reads that began before it subscribed.
+/// Those reads may return a result that `forget` has already deleted.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -66,7 +66,9 @@ impl ResultWaiters {
         self.state.lock().by_name.contains_key(name)
     }
 
-    /// Call this before reading a cached result, and pass the returned timestamp to `publish`.
+    /// Marks the start of a cache read. Call this before reading a cached result, and pass the
+    /// returned `Read` to `publish`. Waiters use it to ignore reads that began before they
+    /// subscribed.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state.lock().subscriptions)
     }

@@ -231,7 +231,8 @@ impl Campaign {
     fn become_leader(&self, handle: LeaseHandle) {
         handle.inner().mark_used();
         let mut current = self.handle.lock();
-        // Check under the mutex, or a concurrent `resign` could miss the new handle.
+        // Check `resigned` while holding the mutex. Otherwise a concurrent `resign` could run
+        // between the check and the assignment, and find no handle to release.
         if !self.resigned.is_cancelled() {
             *current = Some(handle);
         }

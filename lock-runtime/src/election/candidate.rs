@@ -17,7 +17,8 @@ use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::telemetry;
 
-/// The range of the delay before a retry, after the backend has refused a request.
+/// The range of the delay before a retry, after a request has failed, for example with
+/// `LockError::Unavailable`.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 pub(super) struct Candidate {

@@ -153,7 +153,8 @@ struct Schedule {
     /// The key with the namespace.
     key: Key,
     period: Duration,
-    /// The last tick that was due. Stored so that a retry does not reset `Tick::noticed`.
+    /// The last tick that was due. A retry of the same tick keeps its `noticed` time, from which
+    /// the retry delay is computed.
     tick: Option<Tick>,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
     /// when no tick is due.
@@ -302,7 +303,8 @@ impl Schedule {
     async fn back_off(&mut self, tick: Tick, handle: Option<LeaseHandle>, lost: Option<LostReason>, error: &str) {
         let (context, background) = (self.candidate.context(), &self.candidate.background);
         let (now, poll_interval) = (self.now(), self.poll_interval());
-        // Wait for half the time since the tick became due. This gives all replicas about the same
+        // Wait for half the time since this replica noticed that the tick was due. That time grows
+        // with each retry, and is about the same on all replicas. So they all get about the same
         // exponential backoff, without a shared attempt counter.
         let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
         telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
@@ -314,8 +316,8 @@ impl Schedule {
         };
         until_shutdown(context, background.sleep(held)).await;
         drop(run::end(handle, lost.map_or(Ok(()), Err)).await);
-        // Pause so that another replica can take over, even if the next tick starts meanwhile. The
-        // job may be failing only on this replica.
+        // Sleep after the release, so that another replica can take the lock: the job may be
+        // failing only on this replica. The sleep does not end early if the next tick becomes due.
         until_shutdown(context, background.sleep(released)).await;
     }
 }

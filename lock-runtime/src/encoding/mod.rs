@@ -50,9 +50,10 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // JSON failed or changed the value, so try RON too. Some types change in every format
-    // (`skip_deserializing`), so accept a changed value, unless it became null or lost a null-like
-    // part such as `Some(None)` or NaN.
+    // JSON failed or changed the value, so try RON too. Some types change in every format, for
+    // example those with a `skip_deserializing` field. So a changed value is accepted if it
+    // `is_intact`: it has not become null, and it has as many `Some`s and non-finite floats as
+    // before. JSON can lose those, because it writes `Some(None)` and NaN as `null`.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),

@@ -61,8 +61,9 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Renew now if the backend may have lost the lock since the grant. Check after the insert,
-        // or both this check and `renew_all` could miss a data loss.
+        // Renew now if the backend may have lost its data since the grant. This check must come
+        // after `timer.insert`. Otherwise a data loss between the check and the insert would be
+        // missed, because `renew_all` renews only the leases that are already in the timer.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);
@@ -100,7 +101,9 @@ impl ActiveLeases {
         }
         self.timer.remove(lease);
         let lost = lease.loss();
-        // Do not hand off a lease that the backend may have lost along with its data.
+        // If the backend may have lost its data since it last confirmed this lease, tell `hand_off`
+        // that the lease is `Missing`. The next waiter then does not receive a lock that may no
+        // longer exist.
         let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
         let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
             storing

@@ -110,8 +110,9 @@ impl LeaseHandle {
         &self.lease
     }
 
-    /// Ends this handle, and releases the lease if no other handle remains. A `once` call's result
-    /// is cached either way. Returns `None` if there is nothing to wait for.
+    /// Ends this handle, and releases the lease if no other handle remains. The result of a `once`
+    /// call is cached even if other handles keep the lease. Returns `None` if there is no request
+    /// to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }

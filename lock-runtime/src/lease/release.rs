@@ -74,8 +74,9 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // Take a `held_leases` token too, so that a shutdown waits up to the full grace period for the
-    // result to be cached.
+    // Take a token from `held_leases` as well as from `releases`. A shutdown waits for
+    // `held_leases` during its whole grace period, but only briefly for `releases`. The extra token
+    // gives the result more time to be cached.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -143,8 +144,9 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // Keep the lock from expiring during the retries. Even a server that is out of memory
-            // accepts renewals. Ignore the reply: the next attempt detects a lost lock.
+            // Renew the lease, so that the lock does not expire while storing the result is
+            // retried. This works even if storing failed because the server is out of memory.
+            // Ignore the renewal's reply: if the lock is lost, the next `store` detects that.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -152,8 +154,9 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to release. Sets `is_contended` for a leader or a long hold, because Redis's
-/// fast release would probably find waiters and fail.
+/// Returns the claim to release. Sets `is_contended` if the holder is a leader or has held the lock
+/// for at least `LONG_HOLD`, because such a lock probably has waiters. The Redis backend then skips
+/// its conditional delete, which fails if anyone waits.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
@@ -172,9 +175,10 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This process has no waiters left, so wait until it has left the server's wait queue.
-        // Otherwise the server could grant the lock to the stale queue entry, and our next call
-        // would find the lock held.
+        // `position_released` is set if this lease was handed off to the last waiter of this
+        // process. Wait until it signals that the acquire task has left the server's wait queue.
+        // Otherwise the server could grant the lock to the task's stale queue entry, and our next
+        // call would find the lock held.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -243,8 +247,9 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     if lease.options.hold_at_least.is_none() {
         return;
     }
-    // Wait until the result is cached. Otherwise the lock could be free before the result is
-    // stored.
+    // If the lease has a result to cache, wait for `released`, which fires when the request that
+    // stores the result has ended. Otherwise this second release could free the lock before the
+    // result is stored.
     #[cfg(feature = "once")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
         let (released, token) = (pending.released.clone(), lease.context.releases.token());

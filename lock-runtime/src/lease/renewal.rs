@@ -88,8 +88,9 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = renewals.backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // A batch uses the shortest timeout of its leases, so only group leases whose timeouts are
-        // within a factor of two.
+        // `batches` groups the leases by `timeout_class`, so that the timeouts in one batch differ
+        // by less than a factor of two. This matters because the whole batch uses the shortest
+        // timeout of its leases.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -97,8 +98,9 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // The lease is normally rescheduled when its renewal returns. If the lease may expire
-            // sooner, reschedule it now, so that the loss is reported on time.
+            // `take_due` has unscheduled the lease, and normally it is rescheduled when its renewal
+            // returns. But if the lease may end before then (`next_event`), reschedule it now, so
+            // that the loss is reported on time.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -118,7 +120,9 @@ async fn run_loop(renewals: Renewals) {
             tokio::spawn(boxed(renew_batch(batch)));
         }
         let next = timer.inner.next_wake(now);
-        // This yields `None` if the backend never reports a data loss, and `Err` if it is closed.
+        // `data_lost` yields `Some(Ok(()))` when the backend may have lost its data. It yields
+        // `None` if the backend has no channel for such reports, and `Some(Err(_))` if the channel
+        // is closed. `select!` ignores those two.
         let data_lost = OptionFuture::from(data_loss.as_mut().map(watch::Receiver::changed));
         tokio::select! {
             biased;
@@ -156,8 +160,8 @@ async fn renew_batch(batch: RenewalBatch) {
     let failures = claims.iter().map(|_| Err(BackendError::unknown(reason))).collect();
     apply_replies(&renewals, &leases, sent, failures);
     drop(batch);
-    // Dropping the batch has scheduled a retry. Still wait for the first request, because the
-    // server may only be slow, and a late reply can still extend the leases.
+    // Dropping `batch` has scheduled a retry of the renewal. Keep waiting for the original
+    // `request` as well: the server may only be slow, and a late reply can still extend the leases.
     let replies = request.await;
     if replies.iter().any(Result::is_ok) {
         apply_replies(&renewals, &leases, sent, replies);
@@ -187,8 +191,9 @@ fn apply_replies(
         {
             failed = Some((lease, failure.reason.clone()));
         }
-        // Log who force-released the lock, if anyone did. Read `is_released` first: `apply_reply`
-        // wakes the body, which may release the lease at once.
+        // If the lock is gone although this process did not release it, `explain_loss` logs who
+        // force-released it, if anyone did. Compute `is_gone` before `apply_reply`: that call wakes
+        // the body, which may release the lease at once and so change `is_released`.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
@@ -207,8 +212,9 @@ fn apply_replies(
     }
 }
 
-/// Releases a lease again if a renewal raced with its release. The renewal may have extended the
-/// lock beyond `hold_at_least`.
+/// Sends another release for each lease that was released while its renewal was in flight. With
+/// `hold_at_least`, the first release leaves the lock on the server, so the late renewal may have
+/// extended it beyond that time.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {
@@ -220,7 +226,9 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
 /// Returns the worst of the replies for the locks of one lease, because the lease is lost as soon
 /// as one of its locks is lost.
 fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
-    // Rank a loss before a failed request, so that a failure cannot hide a lost lock.
+    // The lowest rank wins: a loss (0), then a failed request (1), so that a failure cannot hide a
+    // lost lock. A `WrongType` error counts as a loss, because it means that the lock's Redis key
+    // was overwritten.
     replies.min_by_key(|reply| match reply {
         Ok(Renewed::Extended) => 2,
         Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,

@@ -458,8 +458,9 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
 }
 
-/// Makes new and waiting calls fail with `ShutDown`. A shutdown does this for `Caller::Outside` at
-/// its start, and for `Caller::InBody` after the grace period.
+/// Makes new and waiting calls of the kind `caller` fail with `ShutDown`. A shutdown calls this
+/// twice: at its start for calls outside a locked body (`Caller::Outside`), and after the grace
+/// period for nested calls (`Caller::InBody`).
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
     // Close `leases` before cancelling `notified`, so that a woken task sees that the manager is

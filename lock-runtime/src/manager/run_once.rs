@@ -134,8 +134,8 @@ impl LockManager {
 
     /// Waits for a permit to read the result cache. Also returns the time spent waiting.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // If another call already waits for this key's result, take no permit. Otherwise a burst of
-        // calls for one key could use up all permits.
+        // Return without a permit if another call already waits for this key's result. All keys
+        // share the permits, so a burst of calls for one key could otherwise use them all up.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }
@@ -235,7 +235,9 @@ impl LockManager {
                     let (key, reason) = (key.clone(), lost.unwrap_or(LostReason::Expired));
                     return Err(LockError::Lost { key, reason }.into());
                 }
-                // The read failed or the lease was lost, but there is time left: acquire again.
+                // There is time left, so acquire again. `Ok(None)` means that no result is cached,
+                // but the lease was lost. `Err` means that the read failed, and that a retry may
+                // succeed.
                 Ok(None) | Err(_) => {}
             }
             if wait.holder.is_some() {

@@ -35,8 +35,8 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
 
 /// Describes how one parameter of an annotated function is stored in a job and read back.
 ///
-/// The generated code names `T` only in one `Parameter` constant, so a type that cannot be
-/// serialized causes only one compile error.
+/// The generated code serializes and deserializes `T` only through one `Parameter` constant. If `T`
+/// cannot be serialized, the user therefore gets one compile error rather than several.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.

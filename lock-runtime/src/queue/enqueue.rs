@@ -35,8 +35,10 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Skip the check for a nested call whose surrounding body holds the lock: that body may itself
-    // be the unfinished job. Also skip it if the manager is shutting down and will reject the call.
+    // Do not look for unfinished jobs in two cases:
+    //
+    // - A `surrounding` body holds the lock. That body may itself be the unfinished job.
+    // - The manager is shutting down, and will reject the call anyway.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
@@ -85,7 +87,8 @@ pub(super) async fn enqueue(
         Box::pin(async move { store.enqueue(&job, timeout).await })
     });
     let reply = request.await;
-    // If the request failed but may have stored the job, dropping `pending` withdraws the job.
+    // Leave `has_reply` false if the request failed but may have stored the job. Dropping `pending`
+    // then withdraws the job.
     pending.has_reply = !matches!(&reply, Err(failure) if failure.applied != Applied::No);
     match reply {
         Ok(EnqueueReply::Stored) => {

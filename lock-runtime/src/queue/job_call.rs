@@ -82,7 +82,8 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries once to acquire the lock. If a worker is running a due job, waits briefly instead.
+    /// Acquires the lock. A direct call tries only once, and so does a job that a worker runs ahead
+    /// of schedule. A job that is due waits briefly for the lock.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -99,8 +100,9 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // A due job waits briefly, so that it does not starve on a busy lock. A job that
-                // runs ahead of schedule tries only once.
+                // If the job is due, wait briefly for its lock, so that the job does not starve on
+                // a busy lock. If the job was leased ahead of schedule (`is_early`) in case its
+                // lock is already free, try only once.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {

@@ -61,7 +61,8 @@ impl JobLeases {
     }
 
     /// Records that this worker has stopped leasing jobs. From now on, it notifies the other
-    /// workers whenever one of its jobs ends.
+    /// workers whenever one of its jobs ends, because that may unblock another job, which this
+    /// worker will no longer lease.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -116,8 +117,8 @@ impl JobLeases {
     /// accepted.
     async fn extend(&self, batch: &[(Uuid, Uuid)]) -> BackendResult<()> {
         let (leases, lease) = (batch.to_vec(), self.lease);
-        // Time out when the job leases expire: at each heartbeat, they have two thirds of their ttl
-        // left.
+        // Use `lease * 2 / 3` as the timeout, so that the request times out when the job leases
+        // expire. The heartbeat runs after a third of their ttl, so two thirds are left.
         let extended = self.client.request_with(
             lease * 2 / 3,
             move |store, timeout| {
@@ -217,8 +218,11 @@ impl JobLease {
     fn send_result(&self, result: JobResult) -> oneshot::Receiver<BackendResult<SettleReply>> {
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
-        // The result may unblock another job. If this job has ended and this worker is about to
-        // poll, it finds that job itself. Otherwise notify the other workers.
+        // The result may unblock another job, so notify the other workers, unless this worker will
+        // find that job itself. It will if both of these hold:
+        // - `gets_room`: this job's slot is about to become free and the worker is not stopping, so
+        //   the worker is about to poll.
+        // - The result is `Done` or `Dead`, so this job has ended.
         let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();

@@ -100,8 +100,9 @@ impl JobRun {
 
     /// Reports the output of the function.
     ///
-    /// Reports an error instead if a wrapper, such as another attribute, skipped the function or
-    /// moved it to another task.
+    /// If `started` is false, the function did not run in the worker's task, so this reports an
+    /// error instead. That happens if a wrapper, such as another attribute, skips the function or
+    /// moves it to another task.
     pub fn ended(&self, output: Result<(), String>) {
         if self.0.started.load(Ordering::Acquire) {
             return self.set_report(RunReport::Ended(output));
@@ -112,7 +113,9 @@ impl JobRun {
         ))));
     }
 
-    /// Returns the current run if a worker is calling `function`, and `None` for a direct call.
+    /// Takes the run that a worker has stored in `STARTING` for `function`, and marks it as
+    /// started. Returns `None` if there is no such run, which means that the application called
+    /// `function` directly.
     pub(super) fn starting(function: &'static Function) -> Option<Self> {
         let is_for_function = |run: &mut Self| std::ptr::eq(run.0.function, function);
         let taken = STARTING.try_with(|starting| starting.borrow_mut().take_if(is_for_function));

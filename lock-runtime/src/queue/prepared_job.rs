@@ -86,8 +86,11 @@ pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes `prepared` to [`PreparedJob::new`], and returns a ticket for the annotated function's
-/// return value. Panics unless [`is_wanted`] is true.
+/// Stores `prepared` in `PREPARED`, where [`PreparedJob::new`] picks it up. If an earlier call has
+/// already filled that slot, stores an error instead.
+///
+/// Returns the ticket that the annotated function needs for its return value: the job's ticket, or
+/// a random one if `prepared` is an error. Panics unless [`is_wanted`] is true.
 pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
     let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
     PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));

@@ -18,8 +18,9 @@ use crate::holder::LongHold;
 use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
-/// The delay before the first renewal of a grant that arrived as a notification. A body that
-/// finishes sooner needs no renewal.
+/// A grant that arrives as a notification has only a short ttl, so its first renewal is due after
+/// this delay at the latest. The renewal is not immediate, so that a body that finishes sooner
+/// needs none.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 /// The maximum number of acquire requests in a batch. A larger batch could time out before the
 /// server has answered it.
@@ -59,8 +60,10 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Wait for the batch's first reply before granting the lease. Otherwise the first waiter
-        // could release the lock so early that a writer overtakes the batch.
+        // Wait for the batch's first reply before giving the first waiter its lease, but for at
+        // most a quarter of the lease's remaining time. Otherwise that waiter could release the
+        // lock before the batch reaches the server, and a waiting writer would get the lock ahead
+        // of the batch.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let first_reply = replies.as_mut().peek();
@@ -82,8 +85,9 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch requested every free permit, so treat the semaphore as full. Fail the
-            // timed-out waiters now, because the server may never send a refusal.
+            // `room` is the number of free permits, and the batch requested all of them, so treat
+            // the semaphore as full. Fail the timed-out waiters with a conflict now. Normally a
+            // "busy" reply triggers that, but the server may have granted every request.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -119,15 +123,19 @@ impl Acquisition<'_> {
                 // and the task starts over with a new claim.
                 return Break(());
             }
-            // Request the lock again if the grant has the wrong label or ttl for this waiter. Even
-            // a longer ttl is unsafe: a renewal would shorten it while the holder relies on the old
-            // deadline. A grant by notification is too short for a waiter that never renews.
+            // Request the lock again if the grant does not suit this waiter:
+            //
+            // - It has the wrong label.
+            // - It has another ttl. Even a longer ttl is unsafe: a renewal would shorten it while
+            //   the holder relies on the old deadline.
+            // - It came `ByMessage`, so it has only a short ttl, and this waiter never renews.
             if has_wrong_label
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {
-                // Redis identifies the holder by the lock's value, so `was_granted` freezes that
-                // value. Only a grant by notification allows a new value.
+                // Set `was_granted`, so that the next request keeps the lock's value: Redis
+                // identifies the holder by that value. After a grant by notification (`ByMessage`),
+                // the value may still change.
                 self.claim.was_granted |= how != Grant::ByMessage;
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -160,7 +168,8 @@ impl AcquireTask {
         let mut lease = granted.lease(claim.clone(), &waiter.options.lease);
         let remaining = lease.deadline.since(now);
         if how == Grant::ByMessage {
-            // The lease has a short ttl until its first renewal extends it to the full ttl.
+            // A grant by message has only a short ttl. Schedule the first renewal early, to extend
+            // the lease to its full ttl in time.
             let soon = now.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
             lease.next_renewal = lease.next_renewal.min(soon);
         }
@@ -169,7 +178,8 @@ impl AcquireTask {
             return false;
         };
         if how != Grant::InBatch {
-            // `waiter` now holds the lock, so fail the timed-out waiters with a conflict.
+            // `waiter` now holds the lock. Fail the other waiters that are past their deadline with
+            // a conflict, and report `waiter` as the holder.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);

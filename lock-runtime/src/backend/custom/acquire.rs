@@ -1,7 +1,8 @@
 //! Acquires a lock in a custom store.
 //!
 //! Only one acquire request per key is in flight. Callers that arrive during that request wait for
-//! it to finish. One of them then sends a new request, and a refusal counts for all of them.
+//! it to finish. One of them then sends a new request. If the store refuses it, the others return
+//! the same refusal without sending their own.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,8 +25,9 @@ use crate::fence::Fence;
 use crate::store::Ownership;
 
 const MAX_RECENT_KEYS: usize = 256;
-/// An acquire gives up its concurrency permit after this long (later on a slow store). Otherwise
-/// hanging acquires would block all other keys.
+/// How long an acquire may keep its permit from `acquire_permits` while it waits for the store
+/// (longer on a slow store). It then continues without the permit. Otherwise hanging acquires could
+/// use up all permits, and block the acquires of all other keys.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Task = JoinHandle<BackendResult<Option<Fence>>>;
@@ -84,8 +86,9 @@ pub(super) async fn acquire(
 struct Acquire {
     shared: Arc<Shared>,
     key: Arc<KeyState>,
-    /// How many acquires of the key had begun when this one arrived. This acquire may reuse only
-    /// the refusal of a later one.
+    /// How many acquires of the key had begun when this one arrived. Instead of calling the store,
+    /// this acquire may reuse another acquire's refusal, but only if that acquire has a higher
+    /// number. An older refusal may be out of date.
     arrived_after: u64,
     token: Arc<str>,
     ttl: Duration,
@@ -128,7 +131,9 @@ impl Acquire {
         }
         let request = client.call(self.timeout, client.store.try_acquire(name, &self.token, self.ttl));
         let mut fence = holding_for(permit_timeout, permit, request).await.0?;
-        // A store may accept a repeated `try_acquire` without extending the lock, so renew it.
+        // `is_repeated` means that this token already holds the lock, and acquires it again only to
+        // reset the ttl. A store may accept that `try_acquire` without resetting the ttl, so call
+        // `renew` too.
         if self.is_repeated && fence.is_some() {
             let renew = client.store.renew(name, &self.token, self.ttl);
             if client.call(self.timeout, renew).await? != Ownership::Held {
@@ -155,8 +160,9 @@ impl Acquire {
     }
 }
 
-/// Awaits `future`, and drops `guard` if that takes longer than `time`. Otherwise returns the guard
-/// too.
+/// Awaits `future`, and keeps `guard` for at most `time`. Returns the future's output, and also the
+/// guard if the future finished within `time`. A slower future still runs to completion, after the
+/// guard is dropped.
 async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> (T, Option<G>) {
     let mut future = pin!(future);
     if let Ok(output) = tokio::time::timeout(time, future.as_mut()).await {
@@ -208,7 +214,9 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
         Ok(Ok(Ok(Some(_)))) => return release.send(AfterRelease::Nothing, acquire.stall_timeout).await,
         Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
         Ok(_) => {}
-        // The reply may never come, so release now. If a grant arrives later, release again.
+        // The reply may never come, so stop waiting. The error below makes the caller send a
+        // release now. If the acquire is granted after that, `release_late_grant` releases the lock
+        // again.
         Err(Elapsed) => {
             let late_release = release_late_grant(task, Arc::clone(&acquire));
             shared.client.thread.spawn(late_release);

@@ -94,8 +94,9 @@ impl Client {
     }
 }
 
-/// Awaits a store's future for `timeout` or [`REPLY_TIMEOUT`], whichever is longer. Dropping the
-/// future early would make many clients close their connection.
+/// Awaits a store's future for `timeout` or [`REPLY_TIMEOUT`], whichever is longer. A short
+/// `timeout` does not drop the future, because many client libraries close their connection when a
+/// request is dropped.
 async fn limited<T>(
     runtime: RuntimeRef,
     timeout: Duration,

@@ -43,8 +43,9 @@ pub(super) struct KeyState {
     all: KeyStates,
     /// How many acquires have begun. Each acquire uses the new count as its number.
     pub(super) acquires: AtomicU64,
-    /// The last refused or failed acquire. Locked during each acquire request, so that concurrent
-    /// acquires wait and can share its refusal.
+    /// The result of the last acquire that was refused or failed. An acquire holds this mutex
+    /// during its request to the store. Concurrent acquires of the key therefore wait, and can
+    /// reuse its refusal instead of sending their own requests.
     pub(super) last_refusal: tokio::sync::Mutex<Option<Refusal>>,
     /// The owner tokens that this manager has given up, but that may still hold the lock.
     releases: Mutex<Vec<PendingRelease>>,
@@ -58,8 +59,8 @@ pub(super) struct KeyState {
 
 #[derive(Default)]
 pub(super) struct Watchers {
-    /// The subscribed claims, by owner token. The value is true once the claim has found this key
-    /// held.
+    /// The claims that have subscribed to this key, by owner token. A claim's entry is true once
+    /// that claim has found the lock held.
     pub(super) claims: HashMap<Uuid, bool>,
     /// True while the task in `watch.rs` runs.
     pub(super) has_task: bool,

@@ -3,7 +3,8 @@
 //! After an error, a retry always uses a new owner token. The old token is unsafe to reuse: it may
 //! have been released, or its lock may expire sooner than the retry expects.
 //!
-//! There are no hand-offs, because a grant has only one fencing token.
+//! A lease is never handed off to the next waiter in this process. That waiter would need a new
+//! fencing token, and the store returns only one per grant.
 
 mod acquire;
 mod client;

@@ -40,8 +40,9 @@ impl Release {
 
     pub(super) async fn send(self: &Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         if after != AfterRelease::Nothing {
-            // This release keeps the lock held for a while. Mark it as confirmed, or the next
-            // acquire could retry it and delete the lock.
+            // `TakenFor` keeps the lock held for a while, so it is sent as a `renew`. Mark the
+            // release as confirmed before sending it. Otherwise, if it fails, the next acquire
+            // could retry it as a plain release and delete the lock too early.
             self.state.send_replace(ReleaseState::Confirmed);
         }
         let release = Arc::clone(self);
@@ -70,8 +71,9 @@ impl Release {
         }
         match &reply {
             Err(error) if !error.is_permanent() => self.record_failure(),
-            // Treat a permanent error as `Confirmed` too. Otherwise this release would block later
-            // acquires.
+            // The store replied with success or with a permanent error. Mark the release as
+            // `Confirmed` in both cases. This manager's later acquires of the key wait for a
+            // pending release, so one that can never succeed would block them.
             Ok(_) | Err(_) => drop(self.state.send_replace(ReleaseState::Confirmed)),
         }
         reply
@@ -90,7 +92,8 @@ impl Shared {
     /// Waits for this manager's pending releases of `key`, and resends those that failed. Runs on
     /// the store's thread.
     ///
-    /// If this fails, do not send the acquire: it could add yet another pending release.
+    /// Call this before an acquire of `key`. If it fails, do not send the acquire: that could add
+    /// yet another pending release.
     pub(super) async fn finish_releases(&self, key: &KeyState, stall_timeout: Duration) -> BackendResult<()> {
         for mut release in key.pending_releases() {
             let ended = release.state.wait_for(|state| *state != ReleaseState::InFlight);

@@ -1,7 +1,10 @@
-//! The thread on which a store's methods run.
+//! A dedicated thread that runs the methods of a `LockStore`. They cannot run in the two other
+//! places:
 //!
-//! On the caller's task, a future that is no longer polled would hold on to the store's connection.
-//! On the manager's background thread, a blocking store would stall the timeouts and lease timers.
+//! - On the caller's task: if the caller stopped polling, the method's future would hold on to the
+//!   store's connection.
+//! - On the manager's background thread: a store that blocks would stall the timeouts and lease
+//!   timers.
 
 use std::io;
 
@@ -13,8 +16,9 @@ use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
 use crate::mutex::Mutex;
 
-/// The threads of dropped managers, kept for reuse. Stopping a thread would break its connections,
-/// which may still be in the application's pool.
+/// The threads of dropped managers, kept for reuse instead of being stopped. A store may have
+/// opened connections on such a thread and left them in the application's connection pool. Stopping
+/// the thread would break those connections.
 static IDLE: Mutex<Vec<(Handle, BackgroundThread)>> = Mutex::new(Vec::new());
 
 pub(super) struct StoreThread {
@@ -48,8 +52,9 @@ impl Drop for StoreThread {
         let idle = self.thread.take().map(|thread| (self.handle.clone(), thread));
         let requests = self.requests.clone();
         requests.close();
-        // Let the thread add itself to `IDLE`. A blocked thread cannot run this task, so it is not
-        // reused.
+        // Add the thread to `IDLE` once its requests have finished. This task runs on that same
+        // thread. So if a store has blocked the thread, the task cannot run, and no other manager
+        // gets the blocked thread.
         self.handle.spawn(boxed(async move {
             requests.wait().await;
             IDLE.lock().extend(idle);

@@ -16,9 +16,11 @@ const SHORT_TURN: Duration = Duration::from_millis(100);
 /// Replaces [`TURN`] if the call that starts the turn did not wait for the lock, which suggests
 /// that the lock is uncontended.
 const LONG_TURN: Duration = Duration::from_secs(3);
-/// How long a process pauses between turns if the store reports releases.
+/// How long this process pauses after its turn, so that another process can acquire the lock. Used
+/// if the store notifies waiters of releases.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The pause between turns if waiters poll. Roughly the default average poll interval (260 ms).
+/// Replaces [`PAUSE`] if the store does not report releases, so that other processes must poll for
+/// the lock. Roughly the default average poll interval (260 ms).
 const PAUSE_FOR_POLLERS: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -71,6 +73,9 @@ impl Turn {
 
     /// Records that an acquire found the lock held. `number` is the acquire's sequence number for
     /// this key.
+    ///
+    /// If the acquire started after this process's last release, another process has taken the
+    /// lock, so this process's turn ends.
     pub(super) fn record_refusal(&mut self, number: u64) {
         if self.release.take_if(|release| number > release.acquires).is_some() {
             (self.ends, self.has_rivals) = (None, true);

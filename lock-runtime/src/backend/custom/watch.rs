@@ -22,7 +22,8 @@ use crate::telemetry;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A watch is restarted after this long, because its connection may have died silently.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay between two watches. It prevents a busy loop if a store reports false releases.
+/// The minimum time between the starts of two watches of a key. Without it, a store whose
+/// `released` returns while the lock is still held would cause a busy loop.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

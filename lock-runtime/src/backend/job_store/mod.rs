@@ -198,9 +198,10 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job has used its last attempt, and is now dead.
     Exhausted,
-    /// The worker has lost the job lease, or the job has ended, so the result is ignored. However,
-    /// [`JobResult::Postponed`] still refunds the attempt that an expired lease cost, because the
-    /// body did not run.
+    /// The result is ignored, because the worker has lost the job lease, or the job has ended.
+    ///
+    /// One exception: an expired job lease counts as an attempt. If the late result is
+    /// [`JobResult::Postponed`], the body did not run, so the job gets that attempt back.
     NotLeased,
 }
 
@@ -356,9 +357,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
     /// another job to lease.
     ///
-    /// If the job ends or dies, the next job for the same lock can be leased at once, at least
-    /// [`NewJob::delay`] before it is due. If that early run finds the lock held, it does not count
-    /// as an attempt.
+    /// If the job ends or dies, the next job for the same lock can be leased at once. That job's
+    /// due time is moved to at least [`NewJob::delay`] from now, so a run that starts at once is
+    /// early. An early run that finds the lock held does not count as an attempt.
     fn settle<'a>(
         &'a self,
         id: Uuid,

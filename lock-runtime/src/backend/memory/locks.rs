@@ -75,8 +75,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// How many times later calls may overtake a waiter for an exclusive lock. Overtaking keeps a
-/// cancelled waiter's queue entry from blocking a free lock.
+/// How many times later calls may overtake a waiter for an exclusive lock. If they could never
+/// overtake, the queue entry that a cancelled waiter leaves behind would block a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -298,7 +298,8 @@ impl LockTableState {
     }
 
     /// Adds a holder, or replaces the one with the same owner token. `since` is when the new holder
-    /// started waiting.
+    /// started waiting. The holder overtakes every waiter that has waited at least as long, so
+    /// their `passes` are incremented.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         let Some(lock) = self.locks.get_mut(name) else {
             self.locks.entry(name.to_owned()).or_default().holders = vec![holder];
@@ -448,9 +449,11 @@ impl Lock {
         })
     }
 
-    /// Returns the oldest holder, for the reply that refuses the claim `value`. `remaining` is the
-    /// time until the first holder expires if the claim can share the lock, or else until the last
-    /// one does.
+    /// Returns the oldest holder, for the reply that refuses the claim `value`. The reply's
+    /// `remaining` depends on the claim's mode:
+    /// - If the claim can share the lock with the holders, it is the time until the first holder
+    ///   expires.
+    /// - Otherwise it is the time until the last holder expires.
     fn in_the_way_of(&self, value: &OwnerToken, key_index: usize, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let holders = self.holders(now);

@@ -28,8 +28,8 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// True for a release. The batcher wakes the lock's local waiters, so that their acquires share
-    /// the release's batch.
+    /// True if the request is a release. Before the batcher sends a release, it wakes this
+    /// process's waiters for that lock, so that their acquires can join the same batch.
     pub(super) is_release: bool,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
@@ -60,7 +60,9 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // `run_one_lock` takes unescaped text, so it cannot handle NUL or U+0001.
+            // Do not use the fast path `run_one_lock` if the request contains NUL or U+0001. The
+            // JSON encoding escapes both with `json::ESCAPE`, but `run_one_lock` takes unescaped
+            // text.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))

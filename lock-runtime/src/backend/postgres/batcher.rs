@@ -46,8 +46,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// When pipelining, send at most this many non-full batches while the server executes one
-/// statement. More would only queue up.
+/// When pipelining, send at most this many non-full batches in the time that the server needs to
+/// execute one statement. Sending them faster would only make them queue up on the server.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
@@ -64,15 +64,18 @@ pub(super) struct Connector {
     /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
     /// all leases when this count changes.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// True if the next connection attempt gets double the timeout, because the last one timed out.
+    /// True if the last connection attempt timed out with the normal timeout. The next attempt then
+    /// gets double the timeout.
     pub(super) has_timed_out: AtomicBool,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
 }
 
 impl Connector {
-    /// Returns the URL's `connect_timeout` until the first successful login, then zero. A suspended
-    /// server needs time to start, but a hanging reconnect would delay renewals.
+    /// Returns the URL's `connect_timeout` until the first successful login, then zero. Callers
+    /// wait at least this long for a connection. The first login gets the extra time because a
+    /// suspended server may have to start. A reconnect does not, because renewals would be delayed
+    /// while it hangs.
     pub(super) fn first_timeout(&self) -> Duration {
         let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
         let is_first = !self.has_connected.load(Ordering::Relaxed);
@@ -461,9 +464,10 @@ impl<'a> Statements<'a> {
         for (request, reply) in batch.into_iter().zip(replies) {
             drop(request.reply.send(Ok(reply)));
         }
-        // Report the reconnect only after a statement has succeeded on the new connection. The
-        // report makes the manager renew all leases. If it were sent on connecting, a failing
-        // renewal would cause a reconnect and another renewal, in a tight loop.
+        // If this connection replaced an earlier one, increment `data_loss_epoch`, which makes the
+        // manager renew all leases. Do this only now that a statement has succeeded. If it were
+        // done on connecting, a failing renewal would cause a reconnect and another renewal, in a
+        // tight loop.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }

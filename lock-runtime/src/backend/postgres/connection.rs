@@ -24,8 +24,9 @@ use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// The pause between cancel requests. Each cancels only the running statement, so the next one
-/// needs time to start.
+/// The pause between the cancel requests of `Connection::abandon`. A request cancels only the
+/// statement that is running. The pause lets the next statement start, so that the next request can
+/// cancel it.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Checks whether one of this library's statements has been running for over 50 ms, in the server
@@ -177,8 +178,9 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // The server may warn that a commit did not wait for the synchronous standby. The warning
-        // does not name the statement, so from then on fail every statement on this connection.
+        // `is_unconfirmed` is set once the server warns that a commit did not wait for the
+        // synchronous standby. The warning does not say which statement it is about, so from then
+        // on fail every statement on this connection.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
@@ -209,7 +211,8 @@ impl Connection {
                 cancel(&self.client, &self.endpoint).await.ok()?;
                 sleep(CANCEL_INTERVAL).await;
             }
-            // Moves all of `self` into this task, so that the connection stays open until here.
+            // This `drop` makes the async block capture all of `self`, not just the two fields used
+            // above. That keeps the connection open until the statements are cancelled.
             drop(self);
             Some(())
         }));

@@ -79,8 +79,9 @@ impl<'a> TlsSettings<'a> {
         })
     }
 
-    /// Fails if a Unix socket would silently bypass required TLS. For example, `PGHOST` must not
-    /// select a socket if the URL sets `sslrootcert`.
+    /// Checks that a Unix socket, which has no TLS, may be used. Fails if the setting that requires
+    /// TLS comes from a `Source` with a higher priority than `host`. For example, if the URL sets
+    /// `sslrootcert`, a socket in `PGHOST` must not silently turn TLS off.
     pub(super) fn check_socket(&self) -> Result<(), LockError> {
         let parameters = self.parameters;
         let (setting, source) = match self.builder {
@@ -140,9 +141,9 @@ impl SharedEncryption {
         let verify = match (mode, &tls.ca) {
             (Mode::VerifyFull, _) => Verify::ChainAndName,
             (_, Some(_)) => Verify::Chain,
-            // Without a root certificate, the public authorities are trusted, and anybody can get a
-            // certificate from them. So check the host name too, although `verify-ca` does not ask
-            // for it.
+            // The user has called `tls` on the builder, but has set no root certificate, so the
+            // public authorities are trusted. Anybody can get a certificate from them, so check the
+            // host name too, although `verify-ca` does not ask for it.
             (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
             (Mode::VerifyCa, None) => {
                 let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the system's certificate authorities";
@@ -286,9 +287,9 @@ fn minimum_mode(parameters: &Parameters, written: Option<Mode>) -> Result<Option
     Ok(minimum)
 }
 
-/// Returns true if `sslrootcert` implies `sslmode=verify-full`. To override that, `sslmode` needs a
-/// [`Source`] of equal or higher precedence. For example, `PGSSLMODE` cannot override a URL's
-/// `sslrootcert`.
+/// Returns true if `sslrootcert` implies `sslmode=verify-full`. It does so unless `sslmode` is set
+/// in a [`Source`] of equal or higher precedence. For example, a URL's `sslrootcert` implies
+/// `verify-full` whatever `PGSSLMODE` says.
 fn is_verified_by_root(parameters: &Parameters) -> bool {
     parameters.source("sslrootcert") > parameters.source("sslmode")
 }

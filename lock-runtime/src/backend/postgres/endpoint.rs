@@ -101,8 +101,9 @@ impl Endpoint {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
-        // Skip the fallback if it would repeat the first attempt: with `prefer`, that attempt was
-        // already unencrypted if the server offers no TLS.
+        // `is_new` is false if the fallback would only repeat the first attempt. This happens with
+        // `sslmode=prefer` if the server offers no TLS: the first attempt was then already
+        // unencrypted.
         let is_new = began_tls || first_mode == SslMode::Disable;
         let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
             return Err(first);
@@ -121,8 +122,9 @@ impl Endpoint {
             Err((second, true)) => (second, first),
             Err((_, false)) => return Err(first),
         };
-        // Both attempts failed. Report the TLS attempt's error, but make it retryable if the
-        // plaintext attempt failed only temporarily.
+        // Both attempts failed, so report the TLS attempt's error. Make it retryable if the
+        // plaintext attempt failed only temporarily. A rejected plaintext login (`depends_on_tls`)
+        // does not count as temporary.
         if !without_tls.kind.is_final() && !depends_on_tls(&without_tls) {
             with_tls.kind = without_tls.kind;
         }

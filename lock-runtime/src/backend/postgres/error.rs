@@ -35,8 +35,9 @@ pub(super) fn classify(error: Error) -> BackendError {
                 ),
                 _ => (Transient, ""),
             };
-            // The errors that have advice above occur before the commit, so nothing was applied.
-            // Other errors may occur after the commit, or come from a pooler.
+            // `advice` is non-empty only for the error codes listed above. Those errors occur
+            // before the commit, so nothing was applied. Any other error may occur after the
+            // commit, or come from a pooler, so its outcome is unknown.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
             let reason = format!("PostgreSQL refused: {}{advice}", refusal.message());

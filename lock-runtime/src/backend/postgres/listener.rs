@@ -41,7 +41,8 @@ pub(super) async fn run(connector: Arc<Connector>) {
 /// no `notifications_url` and the main URL leads to a connection pooler.
 async fn connect(connector: &Connector) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
-    // Warn only about `notifications_url`. If the main URL fails, the other connections report it.
+    // Warn once, and only if `notifications_url` is set (`connector.direct`). Otherwise the
+    // listener uses the main URL, whose failures the other connections already report.
     let mut must_warn = connector.direct.is_some();
     loop {
         let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector)).await;
@@ -62,8 +63,9 @@ async fn connect(connector: &Connector) -> Option<Connection> {
 async fn listen(connector: &Connector) -> BackendResult<Option<Connection>> {
     let endpoints = connector.direct.as_ref().unwrap_or(&connector.endpoints);
     let connection = Connection::open(endpoints, &connector.topics, OPEN_TIMEOUT * 2).await?;
-    // Do not listen behind a pooler: it accepts LISTEN, but then lends the server connection to
-    // other clients.
+    // Do not listen if the connection goes through a pooler and the user has set no
+    // `notifications_url` (`direct`). A pooler accepts LISTEN, but then lends the server connection
+    // to other clients, so the notifications would not arrive here.
     if connector.direct.is_none() && connection.is_pooled {
         return Ok(None);
     }

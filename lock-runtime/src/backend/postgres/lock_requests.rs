@@ -157,8 +157,9 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Return no spare fencing tokens, to prevent hand-offs. The server would not see a
-            // hand-off, and would still accept transactions tied to the old holder.
+            // Return only one fencing token. A hand-off to the next waiter needs a spare token, so
+            // this prevents hand-offs. The server would not see a hand-off, and would still accept
+            // transactions tied to the old holder.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

@@ -179,7 +179,8 @@ impl PostgresBackend {
         let patience = self.database.connector.first_timeout();
         let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
         let retries = deadline.within(timeout * 3 / 4);
-        // Retry a rejected login, because the `credentials` function may return a new password.
+        // Retry a rejected login if there is a `credentials` function, because it may return a new
+        // password. Without such a function, the error is final.
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
             (may_recover && !retries.left().is_zero()).then_some(LOGIN_RETRY_DELAY)
@@ -205,8 +206,9 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // `Lost` warns the cleanup that an unanswered acquire may still reach the server after the
-        // release. It has no effect if the outcome is known.
+        // Set `Lost` before looking at `reply`. If the request got no answer, `Lost` tells
+        // `AcquireGuard` that the acquire may still reach the server after the guard's release. If
+        // the outcome is known, `AcquireGuard::finish` overwrites `Lost`.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -262,8 +264,9 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the `locks` connection. If `backlog` (lock name, maximum wait) is set,
-    /// the request may be delayed under overload.
+    /// Sends a request on the `locks` connection. If `backlog` (lock name, maximum wait) is set and
+    /// the connection is overloaded, the request waits in the backlog, and may fail there without
+    /// being sent.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: Request<'_>,

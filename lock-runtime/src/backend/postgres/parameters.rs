@@ -236,8 +236,8 @@ impl Parameters {
     /// Stores a known parameter or an alias. An unknown parameter is rejected if it looks like a
     /// security setting, and ignored otherwise.
     ///
-    /// Print `shown`, never `name`: in `password=ab&cd=e`, the name `cd` may be part of the
-    /// password.
+    /// `shown` is the text that identifies the parameter in messages. Never print `name`, because
+    /// it may be part of a password with an unescaped `&`, like `cd` in `password=ab&cd=e`.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
         if let Some(name) = known(name) {
             self.set(name, value, source);
@@ -254,9 +254,9 @@ impl Parameters {
         Ok(())
     }
 
-    /// Renames each alias to libpq's name. Fails if the same source, such as the URL, sets both
-    /// names to different values. If both values are `sslmode`s that require TLS, the stricter one
-    /// wins instead.
+    /// Renames each alias to libpq's name. Fails if one source, such as the URL, sets an alias and
+    /// libpq's name to different values. The exception is `sslmode`: if both values require TLS,
+    /// the stricter one wins.
     fn resolve_aliases(&mut self) -> Result<(), LockError> {
         let strength = |mode: &str| TLS_MODES.iter().position(|known| *known == mode);
         for (alias, name) in ALIASES {

@@ -46,7 +46,8 @@ fn find(text: &str, login: &[String; 4]) -> Option<String> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
     let password = lines.find_map(|line| {
         let rest = login.iter().try_fold(line, |rest, wanted| {
-            // libpq also accepts the colons of an IPv6 address without escapes.
+            // `unescaped` compares `wanted` with the raw text of the line. This lets an IPv6
+            // address such as `::1` match even if its colons are not escaped, as in libpq.
             let unescaped = || rest.strip_prefix(wanted.as_str())?.strip_prefix(':');
             let (field, after) = split_field(rest);
             let escaped = after.filter(|_| field == *wanted);

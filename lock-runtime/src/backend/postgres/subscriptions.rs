@@ -80,8 +80,8 @@ impl Subscriptions {
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
-    /// Handles a `[topic, change]` message: wakes the topic's subscribers, and logs the operator's
-    /// `change` to jobs, if any.
+    /// Handles a message of the form `[topic, change]` by waking the topic's subscribers. `change`
+    /// is set if an operator changed queued jobs, and is then logged.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
         if let Some(topic) = self.find(&name) {
@@ -107,8 +107,9 @@ impl Subscriptions {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` if a worker is watching for a lock's release. It then polls only while there is no
-    /// `LISTEN` connection.
+    /// `Some` if this subscription belongs to a worker that watches for a lock's release. Such a
+    /// subscription polls only while there is no `LISTEN` connection. With `None`, the subscription
+    /// always polls.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// When the next poll is due. It is stored here, so that cancelling a wait does not restart the

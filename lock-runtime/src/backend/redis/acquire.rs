@@ -51,8 +51,9 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // A zero `grant_ttl` marks one step of a multi-key acquire. Even a step with one key needs
-        // the multi-lock script, which orders claims the same way in all wait queues.
+        // A multi-key acquire may be split into steps, which it sends with a zero `grant_ttl`. Such
+        // a step uses `acquire_shared_or_multi` even if it has only one key, because that script
+        // orders claims the same way in all wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
@@ -86,8 +87,10 @@ impl RedisBackend {
         if let Some(acquired) = decided {
             return Ok(acquired);
         }
-        // Fall back to `acquire.lua`, which needs the fewest permissions, and works on every server
-        // and during slot migration.
+        // Nothing above has decided the acquire, so fall back to `acquire.lua`. It needs the fewest
+        // permissions, and works on every server and during slot migration. Set `Lost` first: if
+        // this future is dropped, the script may still be on its way, and the cleanup's release may
+        // overtake it.
         *in_flight = InFlight::Lost;
         match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
@@ -116,8 +119,11 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// Returns the connection for plain commands, or `None` if the caller must use a script. Only
-    /// script calls can wait for replicas, or find the replacement of an unreachable cluster node.
+    /// Returns the connection for plain commands, or `None` if the caller must use a script,
+    /// because only a script call handles these cases:
+    ///
+    /// - `min_replicas` is set, so the request must wait for replicas.
+    /// - A cluster node is unreachable, so the request must find the node that replaces it.
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -234,8 +240,10 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, the previous holder's release only reserves the lock for this
-        // waiter. A grant needs the replicas' confirmation, and a script cannot wait for that.
+        // With `min_replicas`, set `granted_fences` to 0. The previous holder's release then only
+        // reserves the lock, and this waiter must acquire it itself. The release script cannot
+        // grant the lock, because a grant needs the replicas' confirmation, and a script cannot
+        // wait for that.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -318,8 +326,9 @@ fn parse_acquired(reply: &Value, fences: u64, waits: bool) -> BackendResult<Acqu
 
 /// The first arguments of every script that uses the wait queue.
 fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
-    // Round the waiting time down. Rounding up could place this claim ahead of a waiter that
-    // arrived earlier.
+    // Use `telemetry::millis`, which rounds down, because the `millis` below returns at least 1.
+    // The server orders claims by `now - waited_ms`, so rounding up could place this claim ahead of
+    // a waiter that arrived earlier.
     let waited_ms = crate::telemetry::millis(request.waited);
     (TokenArg(&claim.value), millis(request.ttl), request.fences(), waited_ms)
 }

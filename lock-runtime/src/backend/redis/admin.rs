@@ -89,7 +89,8 @@ impl Admin for RedisBackend {
             self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
                 .await;
             let release = || self.release_by_script(name, value, AfterRelease::Nothing, &deadline);
-            // Any successful reply means that the lease has ended.
+            // Return `true` for any reply that is not an error. Whether this request released the
+            // lock, or found it missing or held by another claim, the lease `value` has ended.
             retry(&deadline, if_transient(), release).await.map(|_| true)
         })
     }

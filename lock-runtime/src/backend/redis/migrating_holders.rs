@@ -72,8 +72,9 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read the lock's value before leaving the holder set. A holder that acquires the lock
-        // after we leave changes the value, so the conditional delete below cannot remove its lock.
+        // Read the lock's value first, before `set_holder_expiry` removes this claim from the
+        // holder set. If another claim acquires the lock after that removal, it writes a new value.
+        // `delete` below expects the old value, so it cannot remove the new holder's lock.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -103,8 +104,9 @@ impl RedisBackend {
     /// After the slot has moved, shortens the lock's ttl so that the lock expires with its last
     /// holder.
     ///
-    /// Uses the release script, because separate commands could undo a concurrent renewal. The nil
-    /// owner token keeps the script from removing a holder.
+    /// The release script already does this atomically, whereas separate commands could undo a
+    /// concurrent renewal. So this runs that script with the nil owner token, which matches no
+    /// holder and therefore removes none.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -332,8 +332,9 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, also subscribe to each lock's release channel. This wakes a
-                // waiter whose Redis user is not allowed to join the wait queue.
+                // With `min_replicas`, also subscribe to each lock's release channel. A waiter
+                // whose Redis user is not allowed to join the wait queue gets no message on
+                // `granted`, but the release channel still wakes it.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -357,8 +358,8 @@ impl Backend for RedisBackend {
     }
 }
 
-/// Subscribes to a lock's release without joining the wait queue. `ready` marks the lock, so that
-/// the holder publishes its release.
+/// Subscribes to a lock's release without joining the wait queue. `ready` appends a mark to the
+/// lock's value. The mark makes the holder run the release script, which publishes the release.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,

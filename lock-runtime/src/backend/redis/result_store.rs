@@ -67,7 +67,9 @@ impl ResultStore for RedisBackend {
 }
 
 impl RedisBackend {
-    /// Stores the result with single-key requests.
+    /// Stores the result with single-key requests: a renewal, a SET, and the release if `release`
+    /// is set. This is used when there is no release, or when the `RELEASE_WITH_RESULT` script
+    /// cannot run, for example because its keys are on several nodes.
     async fn write_result_in_steps(
         &self,
         claim: &Claim,
@@ -77,7 +79,9 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<bool> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        // Renew first, to check that the claim holds the lock and to keep it held during the SET.
+        // Renew the lease first. That checks that the claim still holds the lock, and keeps it held
+        // during the SET below. If the claim no longer holds the lock, write nothing, and return
+        // whether this result is already stored.
         if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.load(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }

@@ -95,11 +95,13 @@ impl HealthChecked {
     /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.namespace), endpoint.address());
-        // Use keys in the first and the last hash slot to detect a cluster behind a `redis://` URL:
-        // a cluster node redirects at least one of them, unless it serves both slots.
+        // Builds key names in the first and the last hash slot, for the test requests below. They
+        // detect a cluster behind a `redis://` URL: a cluster node redirects at least one of the
+        // two keys, unless it serves both slots.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // Test the server with a renewal, because a restricted Redis user may not be allowed to
-        // PING. The empty owner token makes the renewal a no-op.
+        // `touch` tests the server by running the renewal script on `keys`. It does not use PING,
+        // because a restricted Redis user may not be allowed to. It passes "" as each lock's value,
+        // which matches no holder, so the script renews nothing.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -146,7 +148,8 @@ impl HealthChecked {
                 "the clocks of the Redis server and of this machine differ; synchronize them (NTP)"
             ),
             Ok(_) => {}
-            // The connection was closed on TIME, or on INFO, which was sent just before it.
+            // The server closed the connection instead of replying to TIME. It may have rejected
+            // TIME itself, or INFO, which was sent just before it. twemproxy does this.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(BackendError { reason, .. }) => {
                 tracing::info!(server, reason, "the server's clock could not be checked")
@@ -206,8 +209,9 @@ async fn check_scripts_reach_all_keys(
     let mut connection = connection.clone();
     let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // If a DEL still finds a test key, the script did not reach that key's server. Do not rely on
-    // the script's own count, which is also too low after an eviction or a rejected SET.
+    // The script should have deleted all test keys. So if a later DEL returns 1, the script did not
+    // reach that key's server. Ignore the script's own count of deleted keys, because an eviction
+    // or a rejected SET would also make it too low.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(

@@ -140,8 +140,9 @@ impl Subscriptions {
             let claimed = |token| self.channels.lock().claims.get(&token).cloned();
             match grant_message(message).and_then(|(token, new)| Some((claimed(token)?, new))) {
                 Some((inbox, new)) => inbox.put(new),
-                // The lock does not leak: a call that stops waiting releases its claim, which also
-                // frees a lock that was just granted to it.
+                // Ignore the grant, because its call no longer waits. The lock does not leak: that
+                // call releases its claim when it stops waiting, which also frees a lock that was
+                // just granted to it.
                 None => tracing::debug!("a grant arrived for a call that no longer waits"),
             }
         } else {
@@ -223,7 +224,9 @@ async fn run(mut task_guard: TaskGuard) {
         {
             let mut channels = subscriptions.channels.lock();
             if channels.is_empty() {
-                // Clear `has_task` before unlocking, so that the next waiter starts a new task.
+                // No waiter is left, so end this task. Clear `has_task` while `channels` is still
+                // locked. Otherwise a new waiter could still see the flag set, and would not start
+                // a new task.
                 channels.by_name.clear();
                 channels.has_task = false;
                 task_guard.finished = true;

@@ -246,8 +246,11 @@ impl LeaseInner {
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. Returns `None` if no
-    /// body ran: keeping the lock would make other replicas skip work that nobody has done.
+    /// Returns how much longer `hold_at_least` keeps the lock held, or `None` if the option is not
+    /// set or its time is over.
+    ///
+    /// Also returns `None` if no body ran (`is_used` is false). Keeping the lock would then make
+    /// other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let is_used = || self.is_used.load(Ordering::Acquire);
         let min_hold = self.options.hold_at_least.filter(|_| is_used())?;
@@ -321,7 +324,8 @@ impl LeaseInner {
         match progress.state {
             LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
             LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
-            // The loss has not been reported yet, so the renewal task must handle it immediately.
+            // `held` is still `Some`, which means that the loss has not been reported yet. Return a
+            // time in the past, so that the renewal task reports it immediately.
             LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),
             LeaseState::Lost(_) | LeaseState::Ended => BootInstant::NEVER,
         }
@@ -361,8 +365,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
-    /// Signals that this process has left the backend's wait queue. The release waits for this
-    /// signal. `Some` only after a hand-off to the last waiter in this process.
+    /// The lease's release waits on this token, which is cancelled once this process has left the
+    /// backend's wait queue. `Some` only after a hand-off to the last waiter in this process.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -411,8 +415,9 @@ impl LeaseInner {
             return false;
         }
         progress.is_renewing = true;
-        // Clear `next_renewal` now, not when the reply arrives. Otherwise a renewal that
-        // `renew_now` schedules while the request is in flight would be forgotten.
+        // Reset `next_renewal` to `NEVER` now, not when the reply arrives. `renew_now` may set
+        // `next_renewal` while the request is in flight, and a later reset would erase that
+        // renewal.
         let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
         drop(progress);
         let late = now.since(planned);
@@ -479,7 +484,8 @@ impl LeaseInner {
         self.report_loss();
     }
 
-    /// Ends a renewal. If it got no reply, the next renewal is due immediately.
+    /// Marks the renewal as finished. If `next_renewal` is still `NEVER`, no reply has scheduled
+    /// the next renewal, so it becomes due immediately.
     pub(crate) fn end_renewal(&self) {
         let now = self.clock.now();
         let mut progress = self.progress.lock();
@@ -489,8 +495,9 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns the latest time for the next holder's first renewal. If a renewal is in flight,
-    /// returns `now`, because its reply updates only the old holder's deadline.
+    /// Returns the time by which the next holder must renew after a hand-off. Normally this is the
+    /// time of this lease's next renewal. If a renewal is in flight, returns `now`: its reply will
+    /// extend only this lease's deadline, so the next holder needs a renewal of its own.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress.lock();
         if progress.is_renewing {

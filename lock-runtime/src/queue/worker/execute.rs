@@ -23,8 +23,9 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// If another caller takes a job's lock first, the worker waits a random time in this range before
-/// it watches the lock again.
+/// A job that waits for its lock starts early when the worker sees that the lock is free. If
+/// another caller takes the lock first, the worker waits a random time in this range before it
+/// watches the lock again.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -133,8 +134,9 @@ impl AfterRun {
     /// Reschedules a job whose body did not start, without using up an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // The worker can only watch `job.group`, the key stored with the job. The conflict may be
-        // on another key if a deploy changed how the key is computed.
+        // `for_lock` makes the worker watch `job.group`, the key stored with the job, for a
+        // release. That only helps if the conflict was on this key. It may be on another key if a
+        // deploy changed how the key is computed.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
             // The longer the job has waited, the less often it is retried, because each retry
@@ -168,8 +170,9 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // The arguments failed to deserialize during the run, but deserialize now. Count a
-            // failed attempt, or this worker could lease the job forever.
+            // The run could not deserialize the arguments, but `supports` now can. Count a failed
+            // attempt instead of reporting the job as unsupported. Otherwise this worker would find
+            // that it supports the job, and could lease it again forever.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }

@@ -29,7 +29,7 @@ pub(super) struct LockWatches {
     client: JobStoreClient,
     /// Cancelled when the worker stops. That ends all tasks.
     stopped: CancellationToken,
-    /// The ids of the jobs that have a task.
+    /// The ids of the jobs whose lock is being watched by one of the tasks.
     watched: Mutex<HashSet<Uuid>>,
 }
 

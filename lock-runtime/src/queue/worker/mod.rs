@@ -81,9 +81,9 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// A successful job counts as running until its lock is released and its result is stored. The
-    /// worker starts the next job before that, so the queue can report up to twice this many
-    /// running jobs.
+    /// The worker starts the next job as soon as a body has succeeded. But the queue counts the
+    /// successful job as running until its lock is released and its result is stored. So the queue
+    /// can report up to twice this many running jobs.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self

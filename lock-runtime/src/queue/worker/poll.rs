@@ -35,8 +35,9 @@ const JOBS_PER_POLL: usize = 100;
 /// The maximum number of concurrent polls. A worker sends more than one only while it has a backlog
 /// of due jobs.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// How many of the newest waiting jobs a worker fetches after a notification, to watch their locks.
-/// A periodic fetch finds the older jobs.
+/// After a notification, a worker fetches up to this many of the newest jobs that wait for a lock.
+/// It watches their locks, so that it can start a job as soon as its lock is released. A periodic
+/// fetch finds the older jobs.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -98,7 +99,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // Wait for the polls in flight. Dropping a reply puts its leased jobs back in the queue.
+    // Wait for the polls in flight, and discard their replies. A reply may contain newly leased
+    // jobs, and dropping it puts those jobs back in the queue.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -200,9 +202,9 @@ impl<'a> Poller<'a> {
 
     /// Returns how many more jobs the worker can lease while `runs` jobs are running.
     fn room(&self, runs: usize) -> usize {
-        // A job whose body has succeeded and that is only storing its result takes up no room.
-        // Exempt at most `concurrency` of these jobs, because they would otherwise pile up when
-        // storing is slow.
+        // `finishing` counts the jobs whose body has succeeded and that are only storing their
+        // result. They take up no room, so they are subtracted from `runs`. Subtract at most
+        // `concurrency` of them, because they would otherwise pile up when storing is slow.
         let finishing = self.leases.finishing().min(self.concurrency);
         self.concurrency
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
@@ -286,8 +288,9 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client.record_reply();
-        // If the reply is full, the server omits the upcoming jobs. Ask for them again in a later
-        // poll.
+        // If the worker got all the jobs it asked for (`is_full`), the server omits the list of
+        // upcoming jobs. A later poll must then ask for that list again, so keep `next_survey` due,
+        // or restore `look_ahead`.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -305,8 +308,8 @@ impl<'a> Poller<'a> {
         } else {
             reply.next.unwrap_or(MAX_POLL_INTERVAL)
         };
-        // Do not postpone the next poll: `poll_soon` may have moved it earlier while this request
-        // was in flight.
+        // Schedule the next poll after `delay`, but keep `self.next` if that is sooner: `poll_soon`
+        // may have asked for an earlier poll while this request was in flight.
         self.next = self.next.max(self.not_before).min(now + delay.min(MAX_POLL_INTERVAL));
         telemetry::dead_lettered(&reply.dead);
         if let Some(dead_letters) = reply.lost_to_eviction {
@@ -317,8 +320,10 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // This poll has no room for this supported job. Keep the cursor before it, or the
-            // backend would conclude that this worker cannot run it.
+            // `self.supported` has more jobs than this poll can lease. Set `last_checked` to just
+            // before the first job that is left over. Otherwise the backend would see that this
+            // worker checked the job without leasing it, and conclude that the worker cannot run
+            // it.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),
@@ -343,7 +348,7 @@ impl<'a> Poller<'a> {
     /// Adds to `self.supported` those `jobs` that this worker can run. Each job is checked only
     /// once, because the answer cannot change.
     fn check_unsupported(&mut self, jobs: &[UnsupportedJob]) {
-        // Polls that overlap can return the same jobs.
+        // Skip the jobs up to `last_checked`, because polls that overlap can return the same jobs.
         let checked = self.last_checked;
         for job in jobs.iter().filter(|job| job.position > checked) {
             self.last_checked = job.position;

@@ -23,7 +23,8 @@ use futures_util::future::{BoxFuture, FutureExt};
 use self::subject::{LONG_TTL, Subject, Verdict};
 use crate::store::LockStore;
 
-/// Fails a rule if the store hangs.
+/// The time limit for checking one conformance rule. If the store hangs, the rule fails after this
+/// time.
 const RULE_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>);

@@ -64,7 +64,8 @@ pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockSt
         ensure(returned.is_none(), "`released` returned while the lock was held")?;
         return first.release_held(key, &token).await;
     }
-    // Keep polling `released`, because it may hold a connection that the release needs.
+    // Poll `released` concurrently with the release (`try_join!`). If it were not polled meanwhile,
+    // it could keep holding a connection that the release needs.
     let woken = async {
         let woken = timeout(MAX_LATENESS, request("released", released)).await;
         woken.map_err(|_| "`released` did not return after another client had released the lock")?

@@ -16,8 +16,8 @@ pub(super) async fn a_held_lock_is_refused(subject: &Subject<impl LockStore>) ->
 }
 
 pub(super) async fn acquire_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
-    // Race for a new key and then for a released one, because many stores insert in the first case
-    // and update in the second.
+    // Use each key for two rounds: the first races for a new key, and the second for a released
+    // one. Many stores insert a new key but update a released one, and both must be atomic.
     for round in 0..20 {
         let key = format!("{}-{}", subject.key, round / 2);
         let grant = subject.race(&key).await?;

@@ -95,7 +95,8 @@ pub(super) enum JobPhase {
         position: u64,
     },
     Dead {
-        /// The key in `JobTable::dead`.
+        /// The key of this job in the map `JobTable::dead`: the time of death, and a number that
+        /// orders the deaths within one millisecond.
         since: (u64, u64),
     },
 }
@@ -204,8 +205,10 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Let a worker lease the job now, but postpone the due time. The job then counts as
-            // early, so the worker tries the lock only once instead of waiting.
+            // The job is waiting for its lock. Move `job.due` to at least `job.delay` from now,
+            // although `make_head` below lets a worker lease the job at once. A job that is leased
+            // before it is due counts as early, so the worker tries the lock only once instead of
+            // waiting for it.
             self.due.remove(&(job.due, next));
             self.delayed.remove(&(job.due, next));
             job.due = job.due.max(now.saturating_add(millis(job.delay)));

@@ -92,7 +92,8 @@ impl SharedConfig {
             Some((certificate, key)) => builder.with_client_cert_resolver(identity(certificate, key, provider)?),
             None => builder.with_no_client_auth(),
         };
-        // Servers require this protocol name with `sslnegotiation=direct`.
+        // Announce `postgresql` as the application protocol (ALPN). The server requires that when
+        // the client uses `sslnegotiation=direct`.
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         // Resuming a session skips the certificate check. That is unsafe here, because `for_host`
         // may give different hosts the same server name.
@@ -200,7 +201,8 @@ impl Verifier {
         let mut issuers = intermediates.to_vec();
         issuers.retain(|der| parse(der).ok().is_none_or(|issuer| may_issue(&issuer)));
         let verified = verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &issuers, now, self.algorithms.all);
-        // rustls rejects a server certificate that has the CA flag, but OpenSSL allows the flag.
+        // If the server's certificate has the CA flag, also try `verify_directly`. rustls rejects
+        // such a certificate, but OpenSSL, which libpq uses, allows the flag.
         match certificate.filter(is_authority) {
             Some(server) if self.verify_directly(&server, now).is_ok() => Ok(()),
             _ => verified,
@@ -246,8 +248,9 @@ impl Verifier {
             _ => Err(CertificateError::NotValidForName.into()),
         };
         // If rustls found no matching name, try the extra names that libpq accepts, such as the
-        // common name. Nothing checks those against a CA's name constraints, so accept them only if
-        // no CA has such constraints.
+        // common name (`has_other_name`). Nothing checks these names against a CA's name
+        // constraints, so accept them only if no CA has name constraints. That can be checked only
+        // for CAs that the user has configured (`named`), not for the system's CAs.
         let is_unconstrained = |der: &CertificateDer<'_>| {
             parse(der).is_ok_and(|issuer| matches!(issuer.tbs_certificate.get::<NameConstraints>(), Ok(None)))
         };

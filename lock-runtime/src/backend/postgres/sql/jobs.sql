@@ -41,9 +41,9 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Makes the group's oldest job the next to run. Returns false if the group is empty or already has
--- a next job. If `try_at` is set, the job may start as early as `try_at`, provided its lock is
--- free.
+-- Makes the group's oldest job the next to run (`is_first`). Returns false if the group is empty or
+-- already has a next job. If `try_at` is set, a worker may lease the job from then on, even before
+-- it is due. The job then starts early only if its lock is free.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -55,7 +55,8 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Counts a new job. Wakes the workers if this gives the job's group a job to run.
+-- Adds a new job to its namespace's job count, and clears `is_new`. If the job's group has no job
+-- marked `is_first`, `promote` marks one, and the workers are woken to run it.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -173,8 +174,9 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Record how far this worker has checked the unsupported jobs. A job is dead-lettered only
-    -- after every worker has checked it, because a busy worker may still be able to run it.
+    -- Store `last_checked`: how far this worker has checked the unsupported jobs. `checked` is the
+    -- minimum over all workers, and the loop dead-letters no job beyond it. A busy worker that has
+    -- not checked a job yet may still be able to run it.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
@@ -272,8 +274,9 @@ BEGIN
   IF result = 'done' AND j.id IS NULL THEN
     RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
-  -- The worker no longer has the lease, so do not store its result ('done' is always accepted). If
-  -- the request is a resend, repeat the earlier reply.
+  -- The job's token differs from the request's, so the worker no longer has the job lease. Do not
+  -- store its result, unless that result is 'done', which is always accepted. If the request is a
+  -- resend, `earlier` holds the result that was stored the first time, so repeat that reply.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
@@ -300,8 +303,9 @@ BEGIN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
-    -- Workers use `state_at` as a cursor over unsupported jobs. It must increase even if the clock
-    -- was set back.
+    -- Set `state_at` to `clock`, but later than that of every other unsupported job, and later than
+    -- every worker's cursor (stored in `memo`). A worker checks only the jobs after its cursor, so
+    -- it would otherwise skip this job if the clock was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
@@ -328,8 +332,9 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- Counts the jobs in each state. To avoid a long scan, a due or delayed count of 10,000 or more is
--- derived from the namespace's total. STABLE makes all queries share one snapshot.
+-- Counts the jobs in each state. To avoid a long scan, counting the due or the delayed jobs stops
+-- at `backlog`. The count that reached this limit is then computed by subtracting the other states
+-- from the namespace's total. STABLE makes all queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE

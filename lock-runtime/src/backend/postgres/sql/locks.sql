@@ -40,7 +40,9 @@ BEGIN
   END IF;
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
-  -- Use `IS NOT FALSE` to include the sessions of other roles, whose `xact_start` reads as NULL.
+  -- Find the session with the oldest snapshot. The test of `xact_start` skips transactions that
+  -- began less than a second ago. It uses `IS NOT FALSE` to keep the sessions of other roles, whose
+  -- `xact_start` reads as NULL.
   RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
     FROM pg_stat_activity
     WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
@@ -73,8 +75,10 @@ BEGIN
       'check that the transaction begins inside the locked body and uses the same database as the locks', lease_fence
         USING ERRCODE = 'DL001';
   END IF;
-  -- `pg_locks` does not show row locks, so take an advisory lock that lets `open_tie` find this
-  -- session. After 16 ties, a transaction reuses lock 0 to avoid filling the server's lock table.
+  -- Take an advisory lock on the hash of the owner token, so that `open_tie` can find this session
+  -- in `pg_locks`. That view does not show the row lock taken above. After 16 ties in one
+  -- transaction, all further ties use the number 0 instead of a hash, so that they do not fill the
+  -- server's lock table.
   PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
     pg_try_advisory_xact_lock_shared(1819239277,
       CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
@@ -85,7 +89,9 @@ BEGIN
         lease_fence USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
-  -- Limit the transaction's idle time to the ttl, or a paused client would hold the lock forever.
+  -- Limit the transaction's idle time to the lease's ttl, unless it already has a lower limit ('0'
+  -- means no limit). Nobody can take over the lock while this transaction is open, so a paused
+  -- client would otherwise hold the lock forever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text,
       true);
@@ -96,8 +102,9 @@ BEGIN
   RETURN true;
 END $$;
 
--- Returns when a holder's lease ends or ended. `hold_at_least` can keep a row after its release;
--- `ttl_ms` then stores that extra time.
+-- Returns when a holder's lease ends or ended. Normally that is `until`. But `hold_at_least` can
+-- keep the lock held after its release. In such a row, `until` includes that extra time and
+-- `ttl_ms` stores it, so subtract `ttl_ms` to get the time of the release.
 CREATE OR REPLACE FUNCTION distributed_lock.lease_end(
   is_released boolean, until timestamptz, ttl_ms bigint)
 RETURNS timestamptz LANGUAGE sql STABLE
@@ -114,7 +121,8 @@ DECLARE
   pids integer[];
   low bigint := horizon_of(lock_name);
 BEGIN
-  -- `NOT xmax = 0` skips the rows that no transaction has locked.
+  -- Loop over the ended leases whose row a tie may still lock. `xmax` is 0 if no transaction has
+  -- locked the row, so `NOT xmax = 0` skips such rows.
   FOR ended IN
     SELECT token, value, xmax AS locker, lease_end(is_released, until, ttl_ms) AS ended_at
     FROM holder WHERE is_of(name, fence, lock_name, low) AND (is_released OR until <= clock)
@@ -127,12 +135,14 @@ BEGIN
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
     CONTINUE WHEN pids IS NULL;
     IF own_pids IS NULL THEN
-      -- Advisory lock 0 is shared, so `pids` may be tied to other leases. Check with `is_tied`, but
-      -- first take the advisory lock that it needs: if that lock is busy, `is_tied` assumes a tie.
+      -- The sessions in `pids` hold only advisory lock 0, which any tie may use, so they may be
+      -- tied to other leases. Ask `is_tied` whether this lease has a tie. `is_tied` returns true
+      -- without checking if the advisory lock for `lock_name` is busy, so take that lock first.
       CONTINUE WHEN NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name));
       CONTINUE WHEN NOT is_tied(lock_name, ended.token);
-      -- If there are several pids, pick the one whose transaction locked the row (`xmax`). None
-      -- matches if the tie ran in a savepoint or the row had several lockers.
+      -- Several `pids` may share advisory lock 0. In that case, pick the one whose transaction
+      -- locked the holder's row (`ended.locker`, the row's `xmax`). No pid matches if the tie ran
+      -- in a savepoint or several transactions locked the row. The result's `pid` is then null.
       own_pids := CASE WHEN cardinality(pids) = 1 THEN pids ELSE ARRAY(SELECT pid FROM pg_locks
         WHERE transactionid = ended.locker AND granted AND pid = ANY (pids)) END;
     END IF;
@@ -142,9 +152,9 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns how long a waiter that stops polling keeps its position once the lock is free: three 500
--- ms polls plus a latency margin. The margin is in whole seconds, so that jitter does not rewrite
--- the waiter's row.
+-- Returns how long a waiter that stops polling keeps its position once the lock is free: three
+-- polls of 500 ms, plus a margin for latency. The margin is in whole seconds, because the waiter's
+-- row is rewritten whenever this result changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -209,7 +219,10 @@ BEGIN
     bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end,
     bool_or(is_released OR until <= clock) AS has_ended
   INTO held FROM holders(lock_name);
-  -- The claim can overtake earlier waiters only if they could all hold the lock together with it.
+  -- Summarize the earlier waiters in `ahead`. The claim may overtake them only if they could all
+  -- hold the lock together with it. `ahead.excludes` is true if one of them could not: it wants
+  -- another mode, or its `max_holders` leaves no room for it after the holders and the waiters
+  -- before it.
   SELECT count(*), bool_or(mode <> request->>'mode'
     OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
@@ -245,8 +258,9 @@ CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, cloc
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
--- Adds the claim to a lock's wait queue. If the claim is already there, it keeps its position. Its
--- row is not rewritten if only the timestamp in `value` has changed.
+-- Adds the claim to a lock's wait queue. If the claim is already there, updates its row but keeps
+-- its position. `WHERE NOT EXISTS` skips that update if nothing has changed except the timestamp in
+-- `value`.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -321,8 +335,9 @@ BEGIN
     END IF;
   END LOOP;
   IF used IS NOT NULL THEN
-    -- A claim has the same arrival time in every wait queue, so all queues order claims alike.
-    -- Otherwise two multi-lock claims could wait for each other.
+    -- Reuse the claim's arrival time from a wait queue that it is already in. With the same time in
+    -- every queue, all queues put claims in the same order. Otherwise two multi-lock claims could
+    -- each be first in a different queue, and wait for each other.
     arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
       clock - from_ms((request->'waited_ms')::bigint), 'infinity');
     FOREACH lock_name IN ARRAY used LOOP
@@ -359,7 +374,8 @@ BEGIN
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  -- After a slow search, advance the horizon past the deleted rows. Only grants do this, so that
+  -- `slow` lists the locks whose search was slow, probably because it had to skip many deleted
+  -- rows. Move their horizons past those rows. This happens only after a grant, so that a waiter's
   -- polls write nothing.
   IF slow IS NOT NULL THEN
     reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock))
@@ -391,8 +407,9 @@ BEGIN
     SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
     FROM jsonb_array_elements(request->'leases') l
   LOOP
-    -- Use SKIP LOCKED only if the row may be locked (`xmax` is not 0), because it writes an extra
-    -- WAL record.
+    -- First try a plain UPDATE. It matches only if `xmax` is 0, which means that no transaction has
+    -- locked the row, so it need not wait. If it matches nothing, try again with SKIP LOCKED. That
+    -- form comes second, because it writes an extra WAL record.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
@@ -437,16 +454,18 @@ DECLARE
   own uuid := request->>'token';
   keep_ms bigint := request->'keep_ms';
 BEGIN
-  -- Use SKIP LOCKED to avoid a deadlock. The holder's tied transaction may hold the row lock while
-  -- the holder waits for this release.
+  -- Delete the holder's row, unless `keep_ms` is not 0 or the row is locked. In those cases, the
+  -- UPDATE below ends the lease. SKIP LOCKED avoids a deadlock: the holder's tied transaction may
+  -- have locked the row, and the holder may wait for this release before it commits.
   DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true, ttl_ms = keep_ms
     WHERE name = lock_name AND token = own AND until > clock;
-    -- The DELETE above skips a row that a renewal has locked, so try again. Without `WHERE FOUND`,
-    -- PERFORM would always set FOUND to true.
+    -- Delete the row if the UPDATE has just made it expire. This is needed if the DELETE above
+    -- skipped the row because a renewal had locked it. `WHERE FOUND` passes the UPDATE's FOUND on
+    -- to the IF below; without it, PERFORM would always set FOUND to true.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -549,8 +568,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Caches a call's result, and releases the lock unless `keep_ms` is null. If the lock was lost,
--- changes nothing and returns whether this result is already cached.
+-- Caches a call's result, and releases the lock unless `keep_ms` is null. If the request's token no
+-- longer holds the lock, changes nothing, and returns whether the same result is already cached.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -561,8 +580,9 @@ BEGIN
   THEN
     RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
-  -- Skip the write if an open tied transaction is caching a result. Waiting for that transaction
-  -- would delay all of the manager's requests.
+  -- Store the result, unless an open tied transaction is caching a result too. That transaction
+  -- holds the advisory lock `result_lock`, and waiting for it would delay all of the manager's
+  -- requests.
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;
@@ -601,8 +621,8 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  -- Leave an expired result alone: a new call's open transaction may be overwriting its row, and
-  -- the DELETE would wait for that transaction.
+  -- Delete the result only if it has not expired (`until > clock`). A new call's open transaction
+  -- may be overwriting an expired row, and the DELETE would wait for that transaction.
   DELETE FROM memo WHERE kind = coalesce(request->>'kind', 'result')
     AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);

@@ -15,8 +15,9 @@ BEGIN
   batch := '[' || batch || messages || ']';
   -- Commit inside the procedure, so that a paused client cannot keep the transaction open.
   COMMIT;
-  -- Notify in a separate transaction. NOTIFY takes a server-wide lock during the commit, which
-  -- would make all batches commit one at a time.
+  -- Send the notifications in a new transaction, after the COMMIT above. A transaction that
+  -- notifies holds a server-wide lock while it commits. If the batch's own transaction notified,
+  -- such batches could commit only one at a time.
   IF messages <> '' THEN
     PERFORM pg_notify('distributed_lock', message::text)
     FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
@@ -73,8 +74,9 @@ BEGIN
       WHERE CASE WHEN released IS NOT NULL THEN true
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
-        -- A slow search suggests many deleted rows. Fall back to `run`, which moves the horizon
-        -- past them.
+        -- The lock is free, but insert no row if the two searches above were slow, which suggests
+        -- that they skipped many deleted rows. `FOUND` is then false, so the request falls back to
+        -- `run` below, which moves the horizon past those rows.
         ELSE NOT is_slow_search(started) END
       RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
         || '}]]', flush_commit() INTO replies, ignored;
@@ -147,16 +149,18 @@ BEGIN
   RETURN replies;
 END $$;
 
--- Makes the commit wait for the disk. Also lets the client receive warnings, because a warning is
--- the only sign that a commit gave up waiting for a standby.
+-- Makes the commit wait for the disk, by turning `synchronous_commit` on if it is off. Also sets
+-- `client_min_messages`, so that the client receives warnings: if a commit gives up waiting for a
+-- synchronous standby, the server reports that only with a warning.
 CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
   SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END,
     set_config('client_min_messages', 'warning', true))
 $$;
 
--- Runs a batch of requests. The `SET` clauses force index scans, because a plan cached for empty
--- tables is reused when they are large.
+-- Runs a batch of requests. The `SET enable_*` clauses force index scans. Otherwise PostgreSQL
+-- could cache a plan with a sequential scan while the tables are empty, and keep using it when they
+-- are large.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
 SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s'
 SET plan_cache_mode = force_generic_plan
@@ -169,8 +173,9 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
-  -- Serialize the requests for each lock name with an advisory lock, which unlike a row lock writes
-  -- nothing. The first branch is a fast path for up to two requests on one name.
+  -- Take an advisory lock for each lock name, so that requests for the same name run one after
+  -- another. Unlike a row lock, an advisory lock writes nothing. The first branch is a fast path:
+  -- there are at most two requests, and they use a single lock name.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN

@@ -42,8 +42,9 @@ BEGIN
     -- VACUUM must not truncate this table, because it would lock the whole table to do so.
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row per process that waits for a lock. While the lock is fully held, `until` is NULL (no
-    -- expiry), so polls need not update the row.
+    -- One row per process that waits for a lock. `until` is when the row expires. It is NULL (no
+    -- expiry) while the lock has no room for another holder, so that the waiting process need not
+    -- extend it with each poll.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,

@@ -125,7 +125,8 @@ impl Batcher {
     ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
-        // Ignore a send error: it drops `sender`, so awaiting `replies` fails.
+        // Ignore a send error. The unsent request is dropped together with `sender`, so `replies`
+        // resolves to the `runtime_ended` error below.
         drop(self.requests.send(Request {
             operation,
             sheddable,
@@ -181,8 +182,9 @@ impl RequestQueue<'_> {
                 })?,
                 None => return None,
             };
-            // Do not send an acquire whose caller was cancelled. The release that cleans up after
-            // the cancellation may already have been sent, so nothing would free the lock.
+            // Return the request, unless it is an acquire (`sheddable`) whose caller was cancelled
+            // (`replies` is closed). The cancelled caller may already have sent its cleanup
+            // release. If the acquire arrived after that release, nothing would free the lock.
             if request.sheddable.is_none() || !request.replies.is_closed() {
                 return Some(request);
             }
@@ -216,8 +218,8 @@ async fn run(
                 },
             }
         }
-        // Deliver the replies of finished batches here too, because the loop above never runs while
-        // requests keep arriving.
+        // Poll `in_flight`, which delivers the replies of finished batches. The `select!` above
+        // does that too, but it never runs while requests keep arriving.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
@@ -242,8 +244,8 @@ async fn run(
         }
         let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
-        // Poll once now to keep the send order: the first poll queues the pipeline on the
-        // connection.
+        // Build the future that sends the batch, and poll it once with `now_or_never`. Its first
+        // poll queues the pipeline on the connection, so polling here keeps the batches in order.
         let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
         let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
@@ -357,9 +359,9 @@ impl Batch {
         let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
         let mut in_order = Vec::new();
         for operation in operations {
-            // This operation cannot be merged, so first add the script calls collected before it.
-            // Reordering could let an acquire overtake an earlier release, or a release overtake
-            // its own acquire.
+            // Before an operation that cannot be merged, flush the script calls in `in_order` to
+            // `commands`, so that the order is kept. Otherwise an acquire could overtake an earlier
+            // release, or a release could overtake its own acquire.
             if matches!(
                 operation,
                 Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)

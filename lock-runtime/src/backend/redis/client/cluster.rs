@@ -123,7 +123,8 @@ impl Cluster {
                     }
                 }
                 Err(CommandError::Ask(address)) => ask_address = Some(address),
-                // A failover is in progress, or the slot has a new master.
+                // A failover may be in progress, or the slot may have a new master. Refresh the
+                // slot map and retry, unless the error is permanent or there is no time to wait.
                 Err(CommandError::Unavailable(failure)) => {
                     if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) {
                         self.refresh_in_background(version, deadline);
@@ -133,8 +134,9 @@ impl Cluster {
                     self.0.refresh(version, deadline).await;
                 }
                 Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
-                    // The script may have run, so the caller decides whether to retry. Refresh the
-                    // map so that a retry finds the new master.
+                    // Return the error, because the script may have run: the caller must decide
+                    // whether to retry. Also refresh the slot map, so that a retry finds the new
+                    // master if there was a failover.
                     self.refresh_in_background(version, deadline);
                     return Err(CommandError::Other(failure));
                 }
@@ -154,7 +156,8 @@ impl Cluster {
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // `NotSent` or `Unknown`: a connection may still be opening, so retry.
+                // Retry if `applied` is `NotSent` or `Unknown`, because the connection to the node
+                // may still be opening.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;

@@ -238,8 +238,9 @@ impl Connection {
     /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // A request with a very short deadline can time out on a healthy connection, so do not
-        // report a stall.
+        // If less than the minimum stall timeout has passed, the request is overdue only because
+        // its deadline was very short. That can happen on a healthy connection, so give the request
+        // up without marking the connection as stalled.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }

@@ -292,8 +292,8 @@ impl ConnectionsShared {
                 let connection = self.connect().await.ok()?;
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
-                    // Probe with HELLO: it needs no permissions, and even an error counts as a
-                    // reply.
+                    // `connection` was opened before the stall, so check that it still replies.
+                    // HELLO needs no permissions, and even an error counts as a reply.
                     drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
                 }
                 Some(())
@@ -379,7 +379,8 @@ impl ConnectionsShared {
             failure.applied = Applied::No;
             return Err(failure);
         }
-        // If HELLO timed out, assume that there are no optional commands, and use scripts.
+        // `native_commands` is `Err` if its HELLO request timed out. In that case, assume that the
+        // server has no optional commands, and use scripts.
         let native_commands = native_commands.unwrap_or_default();
         Ok(Connection::new(opened, native_commands, self, failover_epoch))
     }

@@ -33,7 +33,8 @@ const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Can be upgraded only while the socket's I/O task is running.
+    /// Shows whether the connection is still open: this `Weak` can be upgraded only while the
+    /// socket's I/O task is running.
     pub(crate) driver: Weak<()>,
 }
 

@@ -159,8 +159,9 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command with an unknown error code was applied. Our scripts undo their writes
-/// before they fail. But a proxy may report an error after it has forwarded the command.
+/// Decides whether a command with an unknown error code was applied. An error from a script means
+/// `No`, because our scripts undo their writes before they fail. Any other error means `Unknown`,
+/// because it may come from a proxy that had already forwarded the command.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

@@ -9,7 +9,7 @@ use crate::error::LockError;
 /// A URL with several `host:port` entries. The URL standard does not allow that, so it is split
 /// manually.
 pub(crate) struct HostList<'a> {
-    /// The scheme of the per-host URLs.
+    /// The scheme of the URL that is built for each host: `redis` or `rediss`.
     scheme: &'static str,
     /// `user:password@`, or empty.
     credentials: &'a str,

@@ -23,7 +23,9 @@ enum ConditionalDelete {
 }
 
 impl NativeCommands {
-    /// Detects the server's commands with HELLO, which requires no permissions.
+    /// Reads the server's name and version with HELLO, which requires no permissions, and derives
+    /// the supported commands from them. Returns `None` if HELLO fails, or if the server is not
+    /// Redis or Valkey 7.0 or newer.
     pub(crate) async fn of(connection: &mut MultiplexedConnection) -> Option<Self> {
         let reply = connection.send_packed_command(&cmd("HELLO")).await.ok()?;
         let fields: Vec<Value> = match reply {

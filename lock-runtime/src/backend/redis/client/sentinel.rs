@@ -156,8 +156,9 @@ impl Sentinels {
     }
 
     fn record_failover(&self) {
-        // Increment `failover_epoch` first, to invalidate the connections to the old master.
-        // Changing `data_loss_epoch` triggers requests, which must reach the new master.
+        // Increment `failover_epoch` first, which invalidates the connections to the old master. A
+        // change of `data_loss_epoch` makes the manager renew all leases at once, and those
+        // renewals must reach the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
     }
@@ -203,13 +204,14 @@ impl ServerLocator for SentinelLocator {
     }
 }
 
-/// Queries one sentinel for the master's address. Returns `None` if the sentinel does not know the
-/// service.
+/// Queries one sentinel for the master's address. `sentinel` has one endpoint for each login to
+/// try. Returns `None` if the sentinel does not know the service.
 async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient("");
     for endpoint in sentinel {
         match query_endpoint(endpoint, service).await {
-            // The sentinel may have refused the login, so try again with the master's credentials.
+            // A permanent failure may mean that the sentinel refused this login. Try the next
+            // `endpoint`, which is the same sentinel with the master's credentials.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
             reply => return reply,
         }

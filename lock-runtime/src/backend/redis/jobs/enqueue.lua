@@ -9,8 +9,9 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Before the HSET, no-op commands check the Redis user's permissions for the job scripts. The first
--- ZADD also fails if the server is out of memory.
+-- Only the final HSET changes anything: it stores the payload. The commands before it are no-ops
+-- that fail if the Redis user lacks a permission that the job scripts need. The first ZADD also
+-- fails if the server is out of memory.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

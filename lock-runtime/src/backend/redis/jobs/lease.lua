@@ -71,8 +71,10 @@ local function add_leased(id, record)
   }
 end
 
--- The worker may be resending this request after a lost reply. If a token already holds a job,
--- return that job again. Only unused tokens may lease new jobs.
+-- Collect the unused lease tokens in `free_tokens`: only they may lease new jobs. A token is
+-- already in LEASES if the worker is resending this request after a lost reply. In that case,
+-- return the token's job again, unless the value starts with '=', which means that the job lease
+-- has ended.
 local free_tokens = {}
 for i = TOKENS, #ARGV do
   local id = redis.call('HGET', LEASES, ARGV[i])
@@ -117,8 +119,9 @@ end
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
-  -- Record that this worker is alive, and which jobs it has checked. Keep this order: `remember`
-  -- also purges expired workers from WORKERS, which could undo the ZADD.
+  -- Record that this worker is alive (`remember`), and which jobs it has checked (ZADD). Call
+  -- `remember` first: it also removes expired workers from WORKERS, so it could delete the entry
+  -- that ZADD has just added.
   remember('w:' .. worker_id, WORKER_MEMORY)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000

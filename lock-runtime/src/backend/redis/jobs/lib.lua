@@ -44,8 +44,9 @@ local clock = redis.call('TIME')
 local now_exactly = clock[1] * 1000 + clock[2] / 1000
 local now = math.floor(now_exactly)
 
--- Runs a command and returns its error, if any. Use this for a script's first write, because
--- redis.call loses the error code before Redis 7.0.
+-- Runs a command, and returns its error reply, if any. Use this for a script's first write, so that
+-- the script can return the error with its code. Before Redis 7.0, an error raised by redis.call
+-- loses its code.
 local function refused(...)
   local reply = redis.pcall(...)
   return type(reply) == 'table' and reply.err and reply
@@ -137,9 +138,9 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease, and remembers its token and result (`how`) for a while. This makes resent
--- requests safe: a resent result gets the same reply, and a resent lease request cannot lease a
--- second job.
+-- Ends a job lease. For a while, `LEASES` then maps the lease's token to `=` and the result (`how`)
+-- instead of the job's id. This makes resent requests safe: a resent result gets the same reply,
+-- and a resent lease request finds its token used, so it cannot lease a second job.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -167,8 +168,9 @@ local function leave(id, record, how)
   local next_record = read(after)
   local at = next_record.due
   if next_record.for_lock == 1 then
-    -- The lock was probably just released, so offer the next job now. Keep its due time in the
-    -- future: a worker waits for a due job's lock, but tries an early job's lock only once.
+    -- The next job waits for the lock, which was probably just released. Set `at` to now, so that a
+    -- worker can lease the job at once. But keep `due` in the future, so that the worker tries the
+    -- lock only once. For a job that is due, the worker would wait for the lock.
     next_record.due = math.max(next_record.due, now + next_record.delay)
     redis.call('ZADD', PENDING, next_record.due, after)
     at = now

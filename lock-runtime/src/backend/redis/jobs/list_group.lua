@@ -1,8 +1,9 @@
 -- Lists the first jobs of a group. ARGV from 3 on: group, limit, cursor, count.
 --
--- GROUPS stores only a group's last job, so the script walks backwards and counts the jobs. To
--- avoid blocking the server, it stops after MAX_WALKED jobs and returns {count, cursor} for the
--- next call.
+-- GROUPS stores only a group's last job, so the script walks backwards to find the first one, and
+-- counts the jobs on the way. To avoid blocking the server, it stops after MAX_WALKED jobs and
+-- returns {count, cursor}, where the cursor is the id of the job that it has reached. The caller
+-- passes both to the next call, which continues from there.
 --
 -- Once the walk reaches the first job, the script returns {count, jobs}. Each job is {id, the
 -- result of `describe`}.
@@ -10,7 +11,9 @@ local group, limit, id, count = ARGV[3], tonumber(ARGV[4]), ARGV[5], tonumber(AR
 local MAX_WALKED = 2000
 
 local record = read(id)
--- Start at the last job if this is the first call, or if the cursor's job has left the group.
+-- Start at the group's last job if the cursor `id` is unusable. There is no `record` on the first
+-- call, or if the cursor's job was deleted. A `cause` means that the job has died, and so has left
+-- the group.
 if not record or record.cause then
   id, count = redis.call('HGET', GROUPS, group), 1
   if not id then

@@ -71,8 +71,8 @@ pub(super) struct RedisJobStore {
     /// Identifies this store during a repair. Only one id may repair at a time. All of the store's
     /// tasks share this id, so that a new task can resume an interrupted repair at once.
     repair_id: Uuid,
-    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs. To
-    /// wait for the repair, lock the mutex.
+    /// The non-retryable error of the last repair, if any. The repair task holds this mutex while
+    /// it runs, so a caller can wait for the repair by locking the mutex.
     repair_failure: Arc<Mutex<Option<BackendError>>>,
 }
 
@@ -151,8 +151,9 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The script cannot run while the slot is migrating. Read `groups` directly, so
-                // that the migration does not block annotated calls.
+                // `None` means that the script did not run, because a slot migration has spread its
+                // keys over several nodes. Read `groups` with a single-key command instead, so that
+                // the migration does not block annotated calls.
                 None => {
                     let get = command(("HGET", groups, group));
                     self.servers.run_command(groups, &get, &deadline).await?

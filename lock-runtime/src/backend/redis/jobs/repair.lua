@@ -84,9 +84,10 @@ local function phases(progress)
     end
   end
 
-  -- Adds an evicted job to the dead letters, and returns the arguments for the previous job in
-  -- `group`. Each time of death is backdated by `behind` microseconds, so that the dead letters are
-  -- retried in their original order.
+  -- If the job `id` was evicted, adds it to the dead letters, and returns the arguments for
+  -- visiting the previous job in `group`. The visits thus go from the group's last job towards its
+  -- first, and `behind` counts the steps. The time of death is backdated by `behind` microseconds,
+  -- so that the dead letters are retried in their original order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -98,7 +99,9 @@ local function phases(progress)
     end
   end
 
-  -- Deletes an orphaned LEASES entry, such as the token of an evicted job.
+  -- Deletes the LEASES field `token` if it is orphaned, for example because its job was evicted.
+  -- Keeps the repair's own fields (LOST and PROGRESS), the tokens of recently ended leases, and the
+  -- current token of the job `id`.
   local function check_lease(token, id)
     local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token)
       or (read(id) or {}).token == token
@@ -198,8 +201,9 @@ local function repair_step(progress)
   return false
 end
 
--- Runs one repair step if the queue is damaged and no other client is repairing it. If `client` is
--- nil, the call may start a repair but not continue one.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. `client`
+-- identifies the caller of the REPAIR script. The other job scripts pass nil: they may run the
+-- first step of a repair, but get BUSY once a repair is in progress.
 --
 -- Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING
 -- (more steps are needed) or BUSY (no step ran).

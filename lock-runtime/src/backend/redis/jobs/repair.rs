@@ -22,7 +22,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a script did not run its operation.
+/// The reply of a job script that could not run its operation, because the queue must be repaired
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepairStatus {
     /// The script repaired part of the queue.

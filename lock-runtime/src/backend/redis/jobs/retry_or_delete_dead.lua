@@ -1,5 +1,7 @@
--- Retries or deletes dead jobs, and returns their number. ARGV from 3 on: latest time of death
--- (whole ms, inclusive), limit, action (1 retries, 0 deletes).
+-- Retries or deletes dead jobs, and returns their number. ARGV, after the two that `lib.lua` reads:
+-- - 3: only jobs that died at or before this time, in whole ms
+-- - 4: the maximum number of jobs
+-- - 5: 1 to retry the jobs, 0 to delete them
 local until_when = '(' .. string.format('%.0f', tonumber(ARGV[3]) + 1)
 local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', until_when, 'LIMIT', 0, tonumber(ARGV[4]))
 if #found == 0 then

@@ -12,7 +12,8 @@ if result == 'done' then
     return is_remembered('d:' .. id) and 1 or 0
   end
 elseif not record or record.token ~= token then
-  -- The job lease has already ended. If this request is a retry, repeat the original reply.
+  -- The job lease has already ended, and LEASES remembers how: `ended` is '=' followed by the
+  -- result. If this request was resent, use `ended` to repeat the original reply.
   local ended = redis.call('HGET', LEASES, token)
   if ended == '=exhausted' and result == 'retry' then
     return 2

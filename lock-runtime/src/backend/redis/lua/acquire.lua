@@ -1,6 +1,6 @@
 -- Acquires an exclusive lock without waiting. Returns the fencing token, or {0, pttl, value} if the
--- lock has another holder. Returns -1 as the token if the caller omits `stream`, which may be on
--- another cluster node.
+-- lock has another holder. The token comes from `stream`. The caller may omit that key, because it
+-- can be on another cluster node; the script then returns -1 as the token.
 --
 -- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
 -- 7.0 drops the error code of a raised error.
@@ -31,9 +31,10 @@ if refused then
   return refused
 end
 if not set then
-  -- A resent request: the claim already holds the lock, so restart the ttl. Write the value again,
-  -- because WAIT confirms only this connection's writes, and the first request may have used
-  -- another connection.
+  -- The claim already holds the lock, so this is a resent request. Restart the ttl, and write the
+  -- value again. With `min_replicas`, the client sends WAIT after this script. WAIT confirms only
+  -- this connection's writes, and the first request may have written the value on another
+  -- connection.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

@@ -15,16 +15,18 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- Check for waiters without writing. After a script's first write, Redis ignores its memory limit,
--- so a full server would accept the SET below.
+-- If the lock is free, check for waiters with LINDEX, which does not write. Redis ignores its
+-- memory limit after a script's first write, so a write here would make a server that is out of
+-- memory accept the SET below.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)
 end
 if not (held or gap_ms) or queues.is_own(held) then
   if not is_free then
-    -- The claim already holds the lock. A server that is out of memory accepts SET only after
-    -- another write in the same script, so run PEXPIRE first.
+    -- The claim already holds the lock, so the SET below must succeed even if the server is out of
+    -- memory. Redis ignores its memory limit after a script's first write, so write with PEXPIRE
+    -- first.
     redis.call('PEXPIRE', lock.name, ttl_ms)
   end
   local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)
@@ -44,8 +46,9 @@ if not (held or gap_ms) or queues.is_own(held) then
   return fence
 end
 waiter.since = now - waited_ms
--- Join behind all exclusive waiters, but ahead of shared or semaphore claims that started waiting
--- later.
+-- Join the wait queue before the first entry for which the callback is true, or else at the end.
+-- The callback is true for a shared or semaphore claim that started waiting later than this claim.
+-- `mode_of` is nil for an exclusive claim, so an exclusive entry never matches.
 queues.join(lock, waiter, function(text)
   local position = queues.parse(text)
   return position.since > waiter.since and mode_of(position.value)

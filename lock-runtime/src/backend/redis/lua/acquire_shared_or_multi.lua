@@ -8,14 +8,17 @@
 -- lock's index (omitted for the first lock). The claim then gets none of the locks. A waiting claim
 -- joins the wait queue of the unavailable lock.
 --
--- One call can serve several non-waiting claims. ARGV is then the word `merged`, followed by each
--- claim's key count and arguments. The reply has one result or error per claim.
+-- The client can merge the requests of several non-waiting claims into one call of this script.
+-- ARGV is then the word `merged`, followed by each claim's key count and arguments. The reply has
+-- one result or error per claim.
 
--- The server time and a fencing token, cached across the claims of a merged call. Only claims for
--- unused locks share the token, so one lock never gets the same token twice.
+-- The server time and a fencing token, cached across the claims of a merged call. `unused_fence`
+-- goes only to claims whose locks have no holders and no waiters (`take_unused`). Such a claim then
+-- holds its locks, so no lock gets the same token twice.
 local time, unused_fence
 
--- Fast path: the locks have no holders and no waiters.
+-- Fast path: acquires the claim's locks. The caller must have checked that they have no holders and
+-- no waiters.
 local function take_unused(keys, value, ttl_ms, fences, mode)
   if mode then
     time = time or server_ms()
@@ -29,8 +32,9 @@ local function take_unused(keys, value, ttl_ms, fences, mode)
   end
   unused_fence = fence
   for i = 1, #keys, 4 do
-    -- Write the holder set first. If the Redis user may not write that key, the script fails before
-    -- it takes the lock.
+    -- For a reader or a semaphore (`mode` is set), write the holder set (`keys[i + 3]`) before the
+    -- lock itself. If the Redis user may not write that set, the script then fails before it takes
+    -- the lock.
     if mode then
       redis.call('ZADD', keys[i + 3], time + ttl_ms, value)
       redis.call('PEXPIRE', keys[i + 3], ttl_ms)
@@ -82,20 +86,24 @@ local function take_or_wait(keys, args, mode, now)
     }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- A new claim always joins the end of the wait queue. If it were sorted by time, it could
-  -- overtake waiters after the server's clock was set back.
+  -- False for a new claim, which always joins the end of the wait queue. Only a claim that has
+  -- waited is sorted into the queue by `since`. If a new claim were sorted too, it could overtake
+  -- waiters after the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- When the claim started waiting. Every wait queue sorts claims by this same time, so multi-lock
-  -- claims cannot deadlock.
+  -- `since` is when the claim started waiting. A claim has the same `since` in the wait queues of
+  -- all its locks, so all queues put the claims in the same order. Otherwise two multi-lock claims
+  -- could each be ahead of the other in one queue, and deadlock.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. Side effect: may grant a free
-  -- lock to another claim that is first in the wait queue. A waiter with `fences` = 0 must acquire
-  -- the lock itself.
+  -- Returns the lock's value, false if it is free, or an error table.
+  --
+  -- Side effect: if the lock is free and another claim is first in the wait queue, grants the lock
+  -- to that claim. A claim with `fences` = 0 is the exception: it must acquire the lock itself, so
+  -- this function returns false.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -156,7 +164,8 @@ local function take_or_wait(keys, args, mode, now)
       local ends, can_share =
         redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
       local first = can_share and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
-      -- A permit becomes free when the earliest lease expires.
+      -- If the claim can share the lock, `first` is the earliest expiry of a holder. A permit
+      -- becomes free then, so shorten `ends` to that moment.
       ends = math.min(ends, first and first - now or ends)
       holder, left =
         oldest_holder(lock.held, lock.holders, now), math.min(can_share and left or ends, ends)
@@ -194,8 +203,10 @@ local function take_or_wait(keys, args, mode, now)
   -- The writes below cannot fail with OOM: Redis allows a script to keep writing once it has
   -- started, and `draw_fences` has already written.
   for _, lock in ipairs(locks) do
-    -- If the lock has no holders, replace its value. Otherwise the last holder's release, still
-    -- running during a slot migration, could match the old value and delete the lock.
+    -- Replace the lock's value if the claim is exclusive (no `mode`) or the lock has no holders.
+    -- During a slot migration, the last holder releases in two steps: it leaves the holder set,
+    -- then deletes the lock if the value is unchanged. If we acquired between these steps and kept
+    -- the old value, that release would delete our lock.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -215,7 +226,8 @@ local function take_or_wait(keys, args, mode, now)
     if not lock.is_queue_empty then
       queues.leave(lock)
       if not mode then
-        -- If waiters remain, mark the lock, so that its release checks the wait queue.
+        -- Mark this exclusive lock if waiters remain, so that its release checks the wait queue. If
+        -- LINDEX finds no waiter, `mark` gets '' and does nothing.
         queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)
@@ -227,7 +239,8 @@ end
 
 local function acquire(keys, args)
   local value, ttl_ms, fences = args[1], args[2], args[3]
-  -- Check for a reader first, because the pattern match in `mode_of` is slow.
+  -- Recognize a reader by the suffix of `value`, and call `mode_of` only for other claims, because
+  -- its pattern match is slow.
   local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
   local is_unused = true
   for i = 1, #keys, 4 do
@@ -236,8 +249,9 @@ local function acquire(keys, args)
   if is_unused then
     return take_unused(keys, value, ttl_ms, fences, mode)
   end
-  -- Clear the cached fencing token. Otherwise a later claim of this merged call could get a smaller
-  -- token than this claim.
+  -- Clear `unused_fence`, the fencing token that `take_unused` reuses for the claims of a merged
+  -- call. This claim may draw a newer token below, and a later claim that reused the cached one
+  -- would then get a smaller token than this claim.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
     or take_or_wait(keys, args, mode, time)

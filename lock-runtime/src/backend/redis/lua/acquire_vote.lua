@@ -6,8 +6,9 @@
 -- - {counter, time} if the proposed token is rejected
 -- - {0, pttl, value} if the lock has another holder
 --
--- The token must satisfy counter < token <= max(time + 10 ms, counter + 1000). Tokens thus stay
--- close to the clock, so a lost counter can restart at time + 10 ms.
+-- The proposed token is accepted if counter < token <= max(time + 10 ms, counter + 1000). The upper
+-- bound keeps tokens close to the server's clock. So if the server has lost its counter, the script
+-- can restart the counter at time + 10 ms.
 --
 -- On an error, the script deletes the lock if it has just set it.
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])

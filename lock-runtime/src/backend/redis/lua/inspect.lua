@@ -34,8 +34,9 @@ local reply = {oldest_holder(held, holders, now), redis.call('PTTL', lock), coun
 for i = 1, #positions do
   local valid_until, calls, claim =
     string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
-  -- Skip expired entries, and the placeholder entries that keep the lock free for polling clients
-  -- (their `calls` is 0).
+  -- Skip expired entries, and placeholder entries, whose `calls` is 0. A placeholder is not a
+  -- waiter: it keeps the lock free for a moment, so that other lock libraries, which poll, can get
+  -- it.
   if valid_until and tonumber(valid_until) >= now and calls ~= '0' then
     reply[#reply + 1] = calls
     reply[#reply + 1] = claim

@@ -1,4 +1,5 @@
--- Like release.lua, for claims that may be one of several holders.
+-- Releases one or more claims. Works like release.lua, but a claim may be one of several holders of
+-- its lock.
 --
 -- KEYS, per claim: lock, fencing token stream, wait queue, holder set. ARGV, per claim: value,
 -- `stay_ms`, `channel`. With several claims, returns an array with a reply or error per claim.
@@ -20,8 +21,11 @@ local function release(index)
     and (has_no_waiters or not redis.pcall('LINDEX', queue, '0'))
   then
     local last = redis.pcall('ZREVRANGE', holders, '0', '1')
-    -- Two fast paths. If the claim is the only holder, delete the lock. If another holder's lease
-    -- ends later, the lock's ttl stays the same, so only remove the claim from the holder set.
+    -- Two fast paths. `last` lists the two holders whose leases end last.
+    --
+    -- - If the claim is the only holder, delete the lock.
+    -- - If `last[1]` is another holder, the lock's ttl stays the same, so only remove the claim
+    --   from the holder set.
     if held == value and last[1] == value and not last[2] then
       unused[#unused + 1], unused[#unused + 2] = name, holders
       redis.pcall('PUBLISH', channel, '')
@@ -44,8 +48,9 @@ if #queues == 1 then
   replies = release(1)
 else
   for index = 1, #queues do
-    -- Catch errors, so that one lock does not fail the others. Redis 7.0 and later may raise an
-    -- error table, which is already a valid reply; a string must be wrapped in one.
+    -- Catch errors, so that one lock does not fail the others. If `release` raised an error,
+    -- `reply` holds it. Redis 7.0 and later may raise a table, which is already a valid error
+    -- reply. An error string must be wrapped in `{err = ...}`.
     local has_ended, reply = pcall(release, index)
     replies[index] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
   end

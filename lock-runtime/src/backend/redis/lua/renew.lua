@@ -1,8 +1,9 @@
 -- Renews the locks in KEYS. ARGV: their values, then their ttls in ms, or one ttl for all. For each
 -- lock, returns 1 (extended), 0 (missing) or 2 (held by another claim).
 --
--- PEXPIRE works when the server is out of memory, and never creates a key. pcall keeps a key of the
--- wrong type from failing the other renewals.
+-- The script renews with PEXPIRE, because that command works when the server is out of memory, and
+-- never creates a key. It reads each lock with pcall, so that one key of the wrong type does not
+-- fail the other renewals.
 local count = #KEYS
 local replies = {}
 for i = 1, count do

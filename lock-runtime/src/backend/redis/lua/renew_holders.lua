@@ -9,8 +9,9 @@ for i = 1, #ARGV / 2 do
   local is_together = type(held) == 'string' and mode_of(held)
   local valid_until = is_together and redis.pcall('ZSCORE', holders, value)
   if type(valid_until) == 'string' and tonumber(valid_until) > now then
-    -- A server that is out of memory accepts ZADD only after another write in the same script, so
-    -- run PEXPIRE first.
+    -- This PEXPIRE only serves to be the script's first write; `end_with_last` sets the real
+    -- expiry. A server that is out of memory rejects ZADD, unless the script has already written
+    -- something.
     redis.call('PEXPIRE', holders, ttl)
     redis.call('ZADD', holders, now + ttl, value)
     end_with_last(lock, holders, now)

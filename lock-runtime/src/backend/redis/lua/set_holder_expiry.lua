@@ -20,8 +20,9 @@ for i = 1, #live, 2 do
   end
 end
 if last == now then
-  -- Run no command on `holders` after DEL. During a slot migration, the node rejects commands on a
-  -- missing key.
+  -- `last == now` means that no holder remains, so delete the set and return at once. Run no
+  -- command on `holders` after DEL: during a slot migration, the node rejects commands on a missing
+  -- key.
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end

@@ -95,8 +95,8 @@ impl QuorumServers {
                 Some(limit) => background.timeout_at(limit, votes.next()).await,
             };
             match vote {
-                // Not a conflict: this manager's release of `holder` has not reached the server
-                // yet.
+                // This manager has already released the claim in `holder`, but the release has not
+                // reached this server yet. So do not count the vote as a conflict.
                 Ok(Some(Ok(Vote::Busy { holder, .. }))) if self.releases.is_released(&holder) => count.released += 1,
                 Ok(Some(vote)) => count.add(vote),
                 Ok(None) => break count.final_result(),
@@ -117,8 +117,9 @@ impl QuorumServers {
                 let elapsed = || clock.now().since(started_at);
                 let is_in_time = elapsed() <= vote_timeout;
                 self.observe_votes(&grants);
-                // After a slow vote, the lock may have expired on some servers. Take the
-                // `raise_fence` path, which detects the expiry.
+                // Use `proposal` only if the vote was in time. After a slow vote, the lock may have
+                // expired on some servers, so call `raise_fence`, which fails unless the claim
+                // still holds the lock on a majority.
                 if grants.is_counted && is_in_time {
                     Fence::from(proposal)
                 } else {

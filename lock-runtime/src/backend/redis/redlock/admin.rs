@@ -84,7 +84,8 @@ fn merged(
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
-        // An empty page marks the end of a scan, so filter out all other empty pages.
+        // Append an empty page to each scan, so that the merged stream below can count the scans
+        // that have ended. Remove the scan's own empty pages, which would also be counted.
         let end = stream::iter([Ok(Vec::new())]);
         scan.try_filter(|page| ready(!page.is_empty())).chain(end)
     });
@@ -93,7 +94,9 @@ fn merged(
     let names = stream::select_all(scans).filter_map(move |page| {
         ended += usize::from(matches!(&page, Ok(names) if names.is_empty()));
         ready(match page {
-            // End the stream once enough scans have succeeded. `ended` includes the failed scans.
+            // End the stream once more than `count - quorum` scans have succeeded: every majority
+            // then includes a scanned server, so no held lock is missed. `ended` also counts the
+            // failed scans, so add `failures.len()`.
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
             Ok(names) => Some(Some(Ok(names))),
             Err(failure) => {
@@ -148,7 +151,8 @@ impl QuorumServers {
             let next = if replies.len() < self.quorum() {
                 requests.next().await
             } else {
-                // Without this limit, an unreachable server would delay every page.
+                // A majority has replied, so wait only briefly for the next reply. Otherwise one
+                // unreachable server would delay every page of the lock listing.
                 let deadline = Deadline::after(&self.background()?, LATE_REPLY_TIMEOUT);
                 deadline.limit(requests.next()).await.unwrap_or_default()
             };

@@ -51,8 +51,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let mut rest = std::mem::take(&mut self.in_flight);
         let finish = async move { while rest.next().await.is_some() {} };
         let rest = self.tasks.track_future(finish);
-        // Prefer the caller's runtime, to avoid a thread switch. If that runtime shuts down, no
-        // lock leaks, because releases continue in the background.
+        // Spawn the unfinished requests on the caller's runtime if there is one, to avoid a thread
+        // switch. If that runtime shuts down, the requests are dropped. No lock leaks then, because
+        // releases continue in the background.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

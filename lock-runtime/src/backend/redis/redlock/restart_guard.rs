@@ -47,7 +47,8 @@ pub(super) struct RestartGuard {
     run_ids: Mutex<Vec<Option<String>>>,
     /// For each server that is barred from voting: when to check it again, and why it is barred.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
-    /// The ttl to assume for existing locks if too few servers can report the longest ttl in use.
+    /// A restarted server may vote again only after the longest ttl in use has passed. If too few
+    /// servers can report that ttl, the restarted server waits at least `default_ttl`.
     default_ttl: Duration,
     /// True for the CLI's manager. It acquires no locks, so it may use a restarted server at once.
     is_operator: bool,
@@ -102,9 +103,10 @@ impl RestartGuard {
         let quorum = servers / 2 + 1;
         let silent = servers - 1 - others.len();
         let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
-        // Each lock's ttl is stored on a majority of the servers. If a majority is `silent` or
-        // `forgot` its data, `longest` may be too short, so wait at least `default_ttl`. The `min`
-        // assumes that only a minority loses data.
+        // Use `longest` if it is reliable, and otherwise wait at least `default_ttl`. Each lock's
+        // ttl is stored on a majority of the servers. So `longest` may be too short if the `silent`
+        // servers and those that `forgot` their data together form a majority. `forgot` is capped
+        // at `servers - quorum`, because we assume that only a minority loses its data.
         let longest = if silent + forgot.min(servers - quorum) < quorum {
             longest?
         } else {
@@ -240,9 +242,10 @@ impl GuardedServer {
             self.guard.suspend(self.index, next_check, reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter before storing the run id, which lets the server vote.
-        // Use at least the clock plus `FENCE_LEAD`, in case the server with the highest counter did
-        // not reply.
+        // Restore the fencing token counter first, because the server may vote as soon as its run
+        // id is stored below. `highest` may be too low if the server with the highest counter did
+        // not reply. So use at least the clock plus `FENCE_LEAD`, which is how far a token may be
+        // ahead of the clock.
         let fences = others.iter().filter_map(|memory| memory.fence);
         let highest = fences.max().unwrap_or_default();
         let fence = highest.max(own.time.saturating_add(FENCE_LEAD));

@@ -39,8 +39,8 @@ impl Subscription for QuorumSubscription {
                     notified.next().await;
                 }
             };
-            // Ignore a timeout and wake the waiter anyway. Its next acquire shows whether the lock
-            // is free.
+            // Wait up to `BATCH_DELAY` for a majority of the servers to announce the release. After
+            // a timeout, wake the waiter anyway: its next acquire shows whether the lock is free.
             drop(timeout(BATCH_DELAY, others).await);
             Notification::Changed
         })

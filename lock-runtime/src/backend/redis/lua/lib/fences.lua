@@ -7,8 +7,9 @@
 
 -- Generates `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- `kept` is XADD's MAXLEN. A cluster has many streams, one per slot (the name ends in '}'), so
-  -- they keep no entries. A single shared stream uses `~ 1`, which trims less often and is faster.
+  -- `kept` is XADD's MAXLEN, the number of entries to keep:
+  -- - 0 if the stream's name ends in '}'. That is a cluster, which has many streams, one per slot.
+  -- - 1 for the single stream of any other server. XADD then trims less often, which is faster.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
@@ -20,8 +21,9 @@ local function draw_fences(stream, count)
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then
-      -- Use the microseconds as the sequence number. Starting at 0 could repeat an id of a stream
-      -- that was deleted in this millisecond.
+      -- Use the microseconds within the current millisecond as the id's sequence number. An earlier
+      -- stream may have been deleted in this same millisecond, and starting at 0 could repeat one
+      -- of its ids.
       ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')

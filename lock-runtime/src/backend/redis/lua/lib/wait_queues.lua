@@ -30,9 +30,11 @@ local function wait_queues(value, now)
   -- The suffix of a lock's value while the lock is reserved: it has no holder, and a waiter has
   -- been told to acquire it.
   local RESERVED = '\t-next'
-  -- How long a waiter stays in the wait queue after its reservation has expired.
+  -- A waiter for which the lock is reserved may be dead. Its entry in the wait queue therefore
+  -- expires at most this long after the reservation does, unless the waiter refreshes it.
   local NOTIFIED_MS = 1300
-  -- Only the value's first word, the owner token, is the same in all requests of a claim.
+  -- The owner token is the first word of `value`. `is_own` compares only this word, because the
+  -- rest of the value can change between the requests of one claim.
   local token = string.match(value, '^%S*')
 
   local function is_own(other)
@@ -44,7 +46,9 @@ local function wait_queues(value, now)
     return string.sub(held, -#RESERVED) == RESERVED
   end
 
-  -- Returns true if claims with these modes can hold a lock together.
+  -- Returns true if claims with these modes can hold a lock together: both are 'shared', or both
+  -- are semaphore permit counts. The mode of an exclusive claim is nil, which is compatible with
+  -- nothing.
   local function is_compatible(one, other)
     return one and other and (one == 'shared') == (other == 'shared')
   end
@@ -63,7 +67,9 @@ local function wait_queues(value, now)
   end
   queues.parse = parse
 
-  -- Returns true for a placeholder entry, which keeps the lock free for polling clients.
+  -- Returns true for a placeholder entry, which `open_gap_if_due` adds with a `keep_ms` of 0. It
+  -- stands for no waiter. It keeps the lock free for a moment, so that other lock libraries, which
+  -- only poll, can get it.
   local function is_gap(position)
     return position.keep_ms == '0'
   end
@@ -199,8 +205,8 @@ local function wait_queues(value, now)
   -- - If the entry is the caller's own, only removes the entry.
   -- - If the entry is a placeholder (`is_gap`), returns nil and the placeholder's remaining ms.
   --
-  -- LPOP or PEXPIRE must come first: when out of memory, Redis accepts SET and LSET only after
-  -- another write.
+  -- Keep the LPOP or PEXPIRE before any SET or LSET. When Redis is out of memory, it accepts SET
+  -- and LSET only if the script has already written something.
   function queues.grant_next(lock)
     for _ = 1, MAX_SKIPPED do
       local text = redis.pcall('LINDEX', lock.queue, '0')
@@ -216,7 +222,9 @@ local function wait_queues(value, now)
         return position.value
       end
       if stays then
-        -- Make the entry expire soon, in case the waiter is dead. A live waiter refreshes it.
+        -- The entry stays in the wait queue until its waiter sends an acquire. Shorten the entry's
+        -- expiry time, so that a dead waiter does not block the queue for long. A live waiter
+        -- refreshes it with its next request.
         local valid_until = math.min(position.valid_until, now + position.keep_ms + NOTIFIED_MS)
         redis.call('PEXPIRE', lock.queue,
           math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
@@ -259,8 +267,9 @@ local function wait_queues(value, now)
   end
 
   -- Periodically keeps the lock free for a moment, by putting a placeholder entry first in the wait
-  -- queue. Other lock libraries do not join the wait queue. They poll (redis-py every 100 ms) and
-  -- would otherwise never get the lock. The key `next_gap` stores when the next such pause is due.
+  -- queue. This gives other lock libraries a chance. They poll instead of joining the wait queue
+  -- (redis-py, for example, every 100 ms), so they would never get a lock that always passes
+  -- straight to the next waiter. The key `next_gap` stores when the next such pause is due.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
@@ -273,8 +282,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Releases the claim's exclusive lock after `stay_ms`. A claim that is only waiting leaves the
-  -- wait queue. `held` is the lock's stored value. Returns 1 (released), 0 (missing) or 2 (held by
+  -- Releases the claim's exclusive lock: at once if `stay_ms` is 0, and otherwise by letting it
+  -- expire after `stay_ms`. If the claim does not hold the lock, removes the claim from the wait
+  -- queue. `held` is the lock's stored value. Returns 1 (released), 0 (missing) or 2 (held by
   -- another claim).
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
@@ -295,7 +305,9 @@ local function wait_queues(value, now)
       queues.pass_on(lock, channel)
       return 0
     end
-    -- This claim has left the wait queue, so the waiters behind it may now share the lock.
+    -- `mode_of(held)` is set if readers or semaphore callers hold the lock. This claim may have
+    -- kept the waiters behind it from joining them, so notify those waiters now that it has left
+    -- the wait queue.
     if was_waiting and mode_of(held) then
       queues.notify_sharing(lock, 0, mode_of(held))
     end
@@ -321,8 +333,9 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Notify the first waiter if the lock now expires sooner. Do not compare PTTLs: up to
-          -- Redis 7.0, PTTL keeps decreasing while a script runs.
+          -- Notify the first waiter if the lock now expires sooner, because the released hold
+          -- (`own_end`) would have outlasted all others (`last_end`). Do not compare PTTLs instead:
+          -- up to Redis 7.0, PTTL keeps decreasing while a script runs.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
