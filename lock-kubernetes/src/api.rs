@@ -241,7 +241,7 @@ impl Api {
         let name = format!("{}-{purpose}", lease_name(account.unwrap_or(user)));
         let kubectl = format!("kubectl -n {}", self.namespace);
         format!(
-            "check the namespace's name, and add the verb and the Lease to your Role, or run `{kubectl} create role {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} --user={user}`"
+            "check the namespace's name, and allow the denied verb on this Lease in your Role, or run `{kubectl} create role {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} --user={user}`"
         )
     }
 }
@@ -260,7 +260,7 @@ impl Response {
     fn dated<T>(self, read: impl FnOnce(Value) -> Result<T, StoreError>) -> Result<Dated<T>, StoreError> {
         let now = self.date.ok_or_else(|| {
             StoreError::new(
-                "the response of the Kubernetes API server has no `Date` header, which decides when a Lease expires; let the proxy in between pass it on",
+                "the response of the Kubernetes API server has no `Date` header, which is needed to tell when a Lease expires; configure any proxy in between to forward that header",
             )
         })?;
         Ok(Dated {

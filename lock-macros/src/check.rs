@@ -313,7 +313,10 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
 /// Cluster hash tag.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
-        errors.over(literal, "a key cannot have a literal suffix: remove the suffix");
+        errors.over(
+            literal,
+            "a key cannot have a suffix after its closing quote: remove the suffix",
+        );
         return None;
     }
     let parts = match template::parse(&literal.value()) {

@@ -120,7 +120,7 @@ impl ResultSpec {
             None => {
                 let error: String = field(&fields, "error").unwrap_or_default();
                 Err(unreadable(
-                    format!("the call succeeded, but its value could not be stored: {error}").into(),
+                    format!("an earlier call succeeded, but its value could not be stored: {error}").into(),
                 ))
             }
         }

@@ -89,7 +89,7 @@ impl OpenTie {
     fn describe(&self) -> String {
         let process = self.process();
         format!(
-            "an open tied transaction ({process}) that must commit or roll back first; its lease was acquired in `{}` of `{}` and ended {:?} ago",
+            "an open tied transaction ({process}) that must commit or roll back first; it is tied to a lease that was acquired by the function `{}` in the process `{}` and ended {:?} ago",
             self.function(),
             self.owner(),
             self.overdue

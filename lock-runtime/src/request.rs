@@ -340,7 +340,7 @@ impl LockRequest {
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
             let reason = format!(
-                "`run_once` needs an exclusive lock on a single key that it acquires itself; remove `{option}`, or do not use `run_once`"
+                "`run_once` needs an exclusive lock on a single key, and cannot share an outer call's lease; remove `{option}`, or do not use `run_once`"
             );
             return Err(LockError::invalid_option(Some(&key), option, reason));
         }

@@ -238,7 +238,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
         let (borrowed, owned) = (written(elem), owned(elem));
         let message = format!(
             "{QUEUE} stores the arguments, and a reference is not valid by the time a worker runs the job: write \
-             `{pat}: {owned}`, or, for a value that the worker has, `#[state] {pat}: &{borrowed}`"
+             `{pat}: {owned}`, or, for a value that the worker provides, `#[state] {pat}: &{borrowed}`"
         );
         return Err(syn::Error::new_spanned(ty, message));
     }

@@ -252,7 +252,7 @@ fn stored_arguments_have_names_and_are_owned() {
     one(&parameters(quote!(_: u8)), "`_` is not a name");
     one(
         &parameters(quote!(a: &str)),
-        "write `a: String`, or, for a value that the worker has, `#[state] a: &str`",
+        "write `a: String`, or, for a value that the worker provides, `#[state] a: &str`",
     );
     one(&parameters(quote!(a: &'static [Vec<u8>])), "write `a: Vec<Vec<u8>>`");
     one(

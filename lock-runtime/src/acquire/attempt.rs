@@ -259,6 +259,6 @@ impl Acquirer {
 fn late_reply_failure(granted: &Granted) -> BackendError {
     let (delay, ttl) = (whole_millis(granted.granted_at.since(granted.sent)), granted.ttl);
     BackendError::unknown(format!(
-        "the reply to the acquire came after {delay:?}, when the lease of {ttl:?} had already expired; use a longer ttl, or a faster connection to the server"
+        "the reply to the acquire request came after {delay:?}, when the lease of {ttl:?} had already expired; use a longer ttl, or a faster connection to the server"
     ))
 }

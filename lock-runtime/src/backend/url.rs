@@ -155,7 +155,7 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
         scheme => Err(invalid(
             "scheme",
             format!(
-                "`{scheme}://` is not a single server; each Redlock server needs a `redis://`, `rediss://` or `unix://` URL"
+                "`{scheme}://` does not name a single Redis server; each Redlock server needs a `redis://`, `rediss://` or `unix://` URL"
             ),
         )),
     }

@@ -26,7 +26,7 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) ->
         // namespace `shop:`. That is only a guess, and `--yes` skips the prompt where the operator
         // would confirm it, so refuse.
         return Err(CliError::Usage(format!(
-            "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {own_key:?}`",
+            "{key:?} seems to start with a namespace, but with `--yes` you cannot confirm that guess; use `--namespace {:?} release {own_key:?}`",
             held.namespace
         )));
     }

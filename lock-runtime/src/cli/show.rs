@@ -219,7 +219,9 @@ fn print_holder(held: &Held) -> io::Result<()> {
         let owner = printable(tie.owner());
         let function = printable(tie.function());
         let overdue = duration(tie.overdue);
-        print_line(format!("  the lease of {owner} in {function} ended {overdue} ago"))?;
+        print_line(format!(
+            "  the lease of process {owner} in function {function} ended {overdue} ago"
+        ))?;
         print_line(format!("  {}", explain_tie(tie)))?;
     }
     if holder.shared_by() > 1 {

@@ -23,7 +23,7 @@ use crate::error::LockError;
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` has no value for a call that was enqueued to run later",
+    message = "`{Self}` cannot represent a call that was enqueued to run later",
     label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `T` that is `Queued`",
     note = "write `Result<lock_runtime::Outcome<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::Queued`, with `fn queued(ticket: lock_runtime::Ticket) -> Self`"
 )]

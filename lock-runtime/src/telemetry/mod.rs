@@ -211,7 +211,7 @@ pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str) {
 pub(crate) fn store_watch_failed(reason: &str) {
     warn!(
         reason,
-        "the lock store cannot report releases, so waiters poll and get their locks later"
+        "the lock store cannot report releases, so waiters poll and take longer to get their locks"
     );
 }
 

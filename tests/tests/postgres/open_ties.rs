@@ -101,7 +101,7 @@ async fn a_second_call_ends_as_a_conflict_that_names_the_transaction_which_can_s
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
         let error = book_or_fail(locks, &transaction).await.unwrap_err();
-        assert_says(&error, "in `postgres::open_ties::book_or_fail` of `one`");
+        assert_says(&error, "`postgres::open_ties::book_or_fail` in the process `one`");
         assert_says(&error, "commit before the call");
         transaction.assert_blocks(Err::<(), _>(error));
         let wanted = [(&["a"][..], 1), (&["b", "a"], 1), (&["a", "c"], 1), (&["a"], 2)];

@@ -22,7 +22,7 @@ pub(super) fn classify(error: Error) -> BackendError {
                 ),
                 "25006" => (
                     Transient,
-                    "; the URL must lead to the primary, and its role must not be read-only",
+                    "; the URL must lead to the primary, and the database user must not be read-only",
                 ),
                 "53100" => (Transient, "; the disk of the server is full, so free up space there"),
                 "53300" => (

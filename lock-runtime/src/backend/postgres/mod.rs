@@ -132,7 +132,7 @@ impl PostgresBackend {
     pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
-            let reason = "this option applies only to Redis; remove it, and to wait for replicas, set `synchronous_standby_names` on the PostgreSQL server";
+            let reason = "this option applies only to Redis; remove it; to wait for replicas, set `synchronous_standby_names` on the PostgreSQL server";
             return Err(invalid_option("min_replicas", reason.to_owned()));
         }
         if settings.namespace.len() > MAX_NAMESPACE_BYTES {

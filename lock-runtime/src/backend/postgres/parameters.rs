@@ -305,7 +305,7 @@ impl Parameters {
             let problem = if value.contains("password=") {
                 "contains the text `password=`, probably because a separator is wrong"
             } else if has_login(&value, "://") || has_bare_login {
-                "looks like a URL with a password, but must be only one part of a URL"
+                "looks like a whole URL with a password, but must contain only this parameter's value"
             } else {
                 continue;
             };

@@ -143,7 +143,7 @@ impl Subscriptions {
                 // Ignore the grant, because its call no longer waits. The lock does not leak: that
                 // call releases its claim when it stops waiting, which also frees a lock that was
                 // just granted to it.
-                None => tracing::debug!("a grant arrived for a call that no longer waits"),
+                None => tracing::debug!("a lock was granted to a call that no longer waits"),
             }
         } else {
             // Release notifications are empty. A message with text describes an operator's change

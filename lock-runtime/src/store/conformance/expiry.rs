@@ -77,8 +77,9 @@ pub(super) async fn a_long_ttl_outlasts_a_short_one(subject: &Subject<impl LockS
         (acquired, acquired_token, "try_acquire"),
         (renewed, renewed_token, "renew"),
     ] {
-        let message =
-            format!("after `{method}` with a ttl of {LONG_TTL:?}, a lock expired like one with {SHORT_TTL:?}");
+        let message = format!(
+            "after `{method}` with a ttl of {LONG_TTL:?}, a lock expired as early as one with a ttl of {SHORT_TTL:?}"
+        );
         second.ensure_refused(&key, &message).await?;
         first.release_held(&key, &token).await?;
     }

@@ -37,7 +37,8 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
     let message = "`inspect` did not return the holder's token unchanged";
     ensure(record.token == token, message)?;
     let remaining = record.remaining;
-    let message = format!("`inspect` reported {remaining:?} left of a new lock with a ttl of {LONG_TTL:?}");
+    let message =
+        format!("`inspect` reported {remaining:?} remaining for a new lock; expected about its ttl, {LONG_TTL:?}");
     ensure(remaining.abs_diff(LONG_TTL) <= sent.elapsed() + MAX_LATENESS, &message)?;
     // Release from the other client, as `force_release` does.
     second.release_held(key, &record.token).await?;
@@ -72,7 +73,7 @@ pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockSt
     };
     tokio::try_join!(first.release_held(key, &token), woken)?;
     let at_once = timeout(MAX_LATENESS, request("released", second.0.released(key))).await;
-    at_once.map_err(|_| "`released` did not return for a lock that was already free; subscribe, then read the lock")?
+    at_once.map_err(|_| "`released` did not return for a lock that was already free; it must subscribe to releases first, then check whether the lock is free")?
 }
 
 pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl LockStore>) -> Verdict {

@@ -31,7 +31,8 @@ pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -
     let Subject { first, second, key } = subject;
     let (token, fence) = first.acquire(key, LONG_TTL).await?;
     let repeated = first.try_acquire(key, &token, LONG_TTL).await?;
-    let repeated = repeated.ok_or("`try_acquire` refused the token that holds the lock; it must succeed again")?;
+    let repeated = repeated
+        .ok_or("`try_acquire` refused the token that holds the lock; a repeated call with that token must succeed")?;
     let message = "a repeated `try_acquire` returned a smaller fencing token";
     ensure(repeated >= fence, message)?;
     let message = "a repeated `try_acquire` freed the lock";
@@ -61,7 +62,9 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
         })?;
         subject.second.release_held(&key, &other).await?;
         let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
-        let message = format!("a token that holds another key was refused {name}");
+        let message = format!(
+            "`try_acquire` refused {name} to a token that already holds another key; one token must be able to hold several keys"
+        );
         ensure(fence.is_some(), &message)?;
         held.push((key, token));
     }

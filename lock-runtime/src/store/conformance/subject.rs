@@ -146,6 +146,6 @@ pub(super) fn expect(found: Ownership, expected: Ownership, call: &str) -> Verdi
 /// Checks that the fencing token grew. `after` names the event between the grants, such as "a
 /// release".
 pub(super) fn ensure_larger(earlier: Fence, later: Fence, after: &str) -> Verdict {
-    let message = format!("the fencing token {later} followed {earlier} after {after}; it must be larger");
+    let message = format!("the fencing token {later} is not larger than the previous one ({earlier}) after {after}");
     ensure(later > earlier, &message)
 }

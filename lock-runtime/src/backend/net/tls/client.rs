@@ -238,13 +238,13 @@ impl TrustedAuthorities {
 pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), LockError> {
     let mut roots = RootCertStore::empty();
     let named = match ca {
-        Some(pem) => parse_certificates(pem, "authority's certificate (`ca`)")?,
+        Some(pem) => parse_certificates(pem, "CA certificate (`ca`)")?,
         None => Vec::new(),
     };
     for certificate in &named {
         roots
             .add(certificate.clone())
-            .map_err(|error| invalid(format!("the authority's certificate (`ca`) is not a valid X.509 certificate ({error}); inspect it with `openssl x509 -text`")))?;
+            .map_err(|error| invalid(format!("the CA certificate (`ca`) is not a valid X.509 certificate ({error}); inspect it with `openssl x509 -text`")))?;
     }
     if ca.is_none() {
         let system = rustls_native_certs::load_native_certs();
@@ -318,7 +318,7 @@ impl ServerCertVerifier for Verifier {
 
 pub(super) fn warn_of_any_certificate() {
     tracing::warn!(
-        "any certificate is accepted: an attacker between this process and the server can read and change everything"
+        "TLS verification is off, so any certificate is accepted: an attacker between this process and the server can read and change everything"
     );
 }
 

@@ -164,7 +164,7 @@ fn too_many_waits() -> BackendError {
         BackendErrorKind::Transient,
         Applied::NotSent,
         format!(
-            "the request was not sent, because the maximum of {MAX_WAIT_CONNECTIONS} requests are already waiting for replicas (min_replicas); check that the replicas are reachable"
+            "the request was not sent, because {MAX_WAIT_CONNECTIONS} requests (the maximum) are already waiting for replicas (min_replicas); check that the replicas are reachable"
         ),
     )
 }
