@@ -176,7 +176,8 @@ impl CircuitBreaker {
                 // Spawn each probe, so that one that hangs on a dead connection does not delay the
                 // next.
                 let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
-                tokio::spawn(crate::background::runtime::boxed(probe));
+                // A shutdown waits for `releases`, so it does not leave a probe's lock behind.
+                tokio::spawn(crate::background::runtime::boxed(context.releases.track_future(probe)));
             }
         }
     }

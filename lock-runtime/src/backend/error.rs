@@ -5,8 +5,13 @@ use std::error::Error;
 use std::time::Duration;
 
 use crate::background::backoff::JitteredBackoff;
+use crate::background::retry::retry;
+use crate::background::runtime::Deadline;
 use crate::error::LockError;
 use crate::key::Key;
+
+/// An attempt that begins this close to its deadline may have too little time for a reply.
+const LAST_ATTEMPTS: Duration = Duration::from_millis(1_500);
 
 pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
@@ -123,11 +128,36 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-/// Returns a [`retry`](crate::background::retry::retry) policy that retries transient errors with
-/// backoff.
-pub(crate) fn if_transient() -> impl FnMut(&BackendError) -> Option<Duration> {
+/// Retries `operation` after transient errors, with backoff, until `deadline`.
+pub(crate) fn retry_transient<T, F: Future<Output = BackendResult<T>>>(
+    deadline: &Deadline,
+    operation: impl Fn() -> F,
+) -> impl Future<Output = BackendResult<T>> {
+    retry_transient_if(deadline, |_| true, operation)
+}
+
+/// Like [`retry_transient`], but gives up after an error that `may_repeat` rejects.
+pub(crate) async fn retry_transient_if<T, F: Future<Output = BackendResult<T>>>(
+    deadline: &Deadline,
+    may_repeat: impl Fn(&BackendError) -> bool,
+    operation: impl Fn() -> F,
+) -> BackendResult<T> {
     let mut backoff = JitteredBackoff::new(Duration::from_millis(10), Duration::from_millis(500));
-    move |error| (error.kind == BackendErrorKind::Transient).then(|| backoff.next())
+    let mut late_reason = None;
+    let policy = |error: &BackendError| {
+        if (Duration::from_nanos(1)..LAST_ATTEMPTS).contains(&deadline.left()) {
+            late_reason = Some(error.reason.clone());
+        }
+        (error.kind == BackendErrorKind::Transient && may_repeat(error)).then(|| backoff.next())
+    };
+    retry(deadline, policy, operation).await.map_err(|mut error| {
+        // The last attempt may have timed out only because it began so late. Report why the attempt
+        // before it failed.
+        if let Some(reason) = late_reason.filter(|_| deadline.left().is_zero()) {
+            error.reason = reason;
+        }
+        error
+    })
 }
 
 pub(crate) fn runtime_ended() -> BackendError {
@@ -138,5 +168,29 @@ pub(crate) fn invalid(part: &'static str, reason: impl Into<String>) -> LockErro
     LockError::InvalidUrl {
         part,
         reason: reason.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::background::runtime::BackgroundRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_last_attempt_that_had_no_time_for_its_reply_does_not_hide_the_cause() {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        // After 3 s a retry has only one second left. After 2 s it has two, and really hangs.
+        for (refused_after, reason) in [(3, "read-only"), (2, "no reply")] {
+            let deadline = Deadline::after(&runtime, Duration::from_secs(4));
+            let attempt = || async {
+                let refused = deadline.limit(tokio::time::sleep(Duration::from_secs(refused_after)));
+                refused.await.map_err(|_| BackendError::unknown("no reply"))?;
+                Err::<(), _>(BackendError::transient("read-only"))
+            };
+            let error = retry_transient(&deadline, attempt).await.unwrap_err();
+            assert_eq!((&*error.reason, error.applied), (reason, Applied::Unknown));
+        }
     }
 }

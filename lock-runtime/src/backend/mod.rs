@@ -43,8 +43,10 @@ pub(crate) use self::admin::Admin;
 pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
+#[cfg(feature = "postgres")]
+use self::error::retry_transient_if;
 pub(crate) use self::error::{
-    Applied, BackendError, BackendErrorKind, BackendResult, cause, if_transient, invalid, runtime_ended,
+    Applied, BackendError, BackendErrorKind, BackendResult, cause, invalid, retry_transient, runtime_ended,
 };
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;

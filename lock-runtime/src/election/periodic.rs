@@ -17,10 +17,9 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
-use crate::backend::{NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, if_transient};
+use crate::backend::{NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, retry_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
-use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -244,7 +243,7 @@ impl Schedule {
     async fn read(&mut self) -> Result<Next, LockError> {
         let deadline = Deadline::after(&self.candidate.background, REPLY_TIMEOUT);
         let status = || self.store.status(self.key.name(), deadline.left());
-        let status = unconstrained(retry(&deadline, if_transient(), status)).await;
+        let status = unconstrained(retry_transient(&deadline, status)).await;
         let ScheduleStatus { now_ms, last } = status.map_err(|failure| failure.into_lock_error(&self.key))?;
         let (now, into_period) = (self.now(), now_ms % millis(self.period));
         let (ms, left) = (now_ms - into_period, self.period - Duration::from_millis(into_period));
@@ -278,7 +277,7 @@ impl Schedule {
             let handle = handle.take();
             let recording = async move {
                 let record = || store.record(key.name(), &success, deadline.left().min(REPLY_TIMEOUT));
-                let recorded = retry(&deadline, if_transient(), record).await;
+                let recorded = retry_transient(&deadline, record).await;
                 // Release the lock even if recording failed.
                 drop(run::end(handle, Ok(())).await);
                 recorded

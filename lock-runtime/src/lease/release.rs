@@ -140,7 +140,7 @@ async fn store_result(
     };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
-    crate::background::retry::retry(&deadline, crate::backend::if_transient(), || async {
+    crate::backend::retry_transient(&deadline, || async {
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {

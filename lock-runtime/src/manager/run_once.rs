@@ -10,8 +10,7 @@ use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
 use crate::acquire::first_request_limits::Permit;
-use crate::backend::{REPLY_TIMEOUT, if_transient};
-use crate::background::retry::retry;
+use crate::backend::{REPLY_TIMEOUT, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 #[cfg(feature = "cli-core")]
 use crate::cached_result::CachedResult;
@@ -83,7 +82,7 @@ impl LockManager {
             // Use `load_after_acquire` only for its priority: an overloaded backend may drop a
             // plain `load`.
             let load = || results.load_after_acquire(name, deadline.left());
-            let record = retry(&deadline, if_transient(), load).await?;
+            let record = retry_transient(&deadline, load).await?;
             Ok(record.map(|record| CachedResult::new(&record, remaining)))
         })
         .await
@@ -214,7 +213,7 @@ impl LockManager {
             let look = Deadline::after(background, timeout());
             let read = context.result_waiters.begin_read();
             let load = || results.load_after_acquire(named.name(), look.left());
-            let record = retry(&look, if_transient(), load).await;
+            let record = retry_transient(&look, load).await;
             let lost = handle.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(handle);

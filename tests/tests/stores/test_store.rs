@@ -371,10 +371,10 @@ impl LockStore for FullStore {
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
-        let mut state = self.0.state();
-        if state.faults.remove(&Method::Inspect).is_some() {
-            return Err(StoreError::new("the connection was reset"));
+        if self.0.state().faults.contains_key(&Method::Inspect) {
+            self.0.request((Method::Inspect, key, ""), |_, _, _| ()).await?;
         }
+        let state = self.0.state();
         let lock = if state.has(Quirk::InspectsExpired) {
             state.locks.get(key)
         } else {

@@ -31,11 +31,10 @@ use super::release_retries::ReleaseRetries;
 use super::settings::BackendSettings;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline, if_transient,
+    Capabilities, Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
 };
 use crate::background::join_all::join_all;
 use crate::background::log_throttle::LogThrottle;
-use crate::background::retry::retry;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::holder::token_of;
@@ -101,7 +100,7 @@ impl CustomBackend {
 
     async fn record(&self, name: &str, timeout: Duration) -> BackendResult<Option<LockRecord>> {
         let deadline = deadline(&self.0.client.runtime, timeout)?;
-        retry(&deadline, if_transient(), || {
+        retry_transient(&deadline, || {
             let name = name.to_owned();
             let inspect = async move |store: Arc<dyn DynStore>| store.inspect(&name).await;
             self.0.client.send(deadline.left(), inspect)

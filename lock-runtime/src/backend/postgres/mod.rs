@@ -40,7 +40,7 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
-    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, if_transient, invalid, runtime_ended,
+    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, invalid, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -287,12 +287,12 @@ impl PostgresBackend {
         let is_slow = matches!(request, Request::List { .. } | Request::Register { .. });
         let (database, request, deadline) = (self.database.clone(), Encoded::from(request), self.deadline(timeout));
         Box::pin(async move {
-            let (deadline, mut delay) = (deadline?, if_transient());
+            let deadline = deadline?;
             // Do not retry a write that may have run: the retry could delete a newer lock or cached
             // result.
-            let policy = |error: &BackendError| delay(error).filter(|_| !is_write || error.applied != Applied::Unknown);
+            let may_repeat = |error: &BackendError| !is_write || error.applied != Applied::Unknown;
             let batcher = if is_slow { &database.reports } else { &database.locks };
-            retry(&deadline, policy, || {
+            retry_transient_if(&deadline, may_repeat, || {
                 let backlog = request.names.first().map(|name| (&**name, deadline.left()));
                 batcher::reply(batcher.send(request.clone(), deadline.left(), backlog))
             })

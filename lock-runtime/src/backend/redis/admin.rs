@@ -15,9 +15,8 @@ use super::scripts::INSPECT;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
     Admin, AfterRelease, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT,
-    if_transient,
+    retry_transient,
 };
-use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
@@ -91,7 +90,7 @@ impl Admin for RedisBackend {
             let release = || self.release_by_script(name, value, AfterRelease::Nothing, &deadline);
             // Return `true` for any reply that is not an error. Whether this request released the
             // lock, or found it missing or held by another claim, the lease `value` has ended.
-            retry(&deadline, if_transient(), release).await.map(|_| true)
+            retry_transient(&deadline, release).await.map(|_| true)
         })
     }
 
@@ -113,7 +112,7 @@ impl RedisBackend {
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
         let read = || self.0.topology.run(name, &call, None, deadline);
-        retry(deadline, if_transient(), read).await
+        retry_transient(deadline, read).await
     }
 
     /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
@@ -200,7 +199,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Option<HeldLock>> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
-        let reply = retry(deadline, if_transient(), || async {
+        let reply = retry_transient(deadline, || async {
             if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, None, deadline).await)? {
                 return Ok(reply);
             }
@@ -246,7 +245,7 @@ impl Scan {
             return Ok(None);
         };
         let scan = &command(("SCAN", &self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
-        let reply = retry(&deadline, if_transient(), || async {
+        let reply = retry_transient(&deadline, || async {
             Ok(server.connection(&deadline).await?.run_command(scan, &deadline).await?)
         });
         let (cursor, names) = reply::scanned(&reply.await?)?;

@@ -64,9 +64,8 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup, if_transient,
+    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup, retry_transient,
 };
-use crate::background::retry::retry;
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -224,7 +223,7 @@ impl RedisBackend {
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         let run = || self.0.topology.run_command(name, command, &deadline);
-        retry(&deadline, if_transient(), run).await
+        retry_transient(&deadline, run).await
     }
 }
 
