@@ -3,7 +3,7 @@
 use crate::error::Errors;
 use crate::option_value::{self, Key, OnLost, Permits, Policy, Renew, Time, Value, Wait};
 use crate::suggest::suggest;
-use crate::variables;
+use crate::used_variables;
 use proc_macro2::{TokenStream, TokenTree};
 use quote::ToTokens;
 use std::time::Duration;
@@ -124,7 +124,7 @@ fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::
     args.written.push(name.clone());
     let value = option_value(input, &name)?;
     if let Value::Expr(expr) = &value {
-        args.variables.extend(variables::find(expr.to_token_stream()));
+        args.variables.extend(used_variables::find(expr.to_token_stream()));
     }
     if !repeated {
         set(args, &name, &value, errors);

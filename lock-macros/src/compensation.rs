@@ -5,7 +5,7 @@ use crate::item::Item;
 use crate::params::{Passing, plain};
 use crate::plan::Compensation;
 use crate::tokens::replace_content;
-use crate::variables;
+use crate::used_variables;
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident};
 use syn::Expr;
@@ -19,7 +19,7 @@ const REASON: &str = "reason";
 pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensation {
     let span = call.span();
     let mut tokens = call.to_token_stream();
-    let variables = variables::find(tokens.clone());
+    let variables = used_variables::find(tokens.clone());
     let reason = variables.iter().find(|name| *name == REASON).cloned();
     let mut kept: Vec<(Ident, Ident)> = Vec::new();
     for param in &item.params {

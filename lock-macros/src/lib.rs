@@ -37,7 +37,7 @@ mod queue_expand;
 mod suggest;
 mod template;
 mod tokens;
-mod variables;
+mod used_variables;
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 
 use crate::borrowed_types::ungrouped;
 use crate::param_attributes::QueueAttributes;
-use crate::{drop_order, patterns, variables};
+use crate::{drop_order, patterns, used_variables};
 use proc_macro2::Span;
 use quote::{ToTokens, format_ident};
 use syn::ext::IdentExt;
@@ -89,7 +89,7 @@ pub(crate) fn parse(sig: &Signature, queue_attrs: Vec<QueueAttributes>, attrs: &
     let has_other_macros = !attrs.iter().all(drop_order::is_inert);
     let macros = attrs.iter().filter(|attr| !drop_order::is_inert(attr));
     let used: Vec<Ident> = macros
-        .flat_map(|attr| variables::find(attr.meta.to_token_stream()))
+        .flat_map(|attr| used_variables::find(attr.meta.to_token_stream()))
         .collect();
     sig.inputs
         .iter()
@@ -140,8 +140,8 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
         // Return `Some` to keep the pattern in the signature. The parameter is a reference, so it
         // does not matter whether it is dropped before or after the lock is released.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // `None` leads to `ParamKind::Pattern`, which destructures in the body. If the pattern
-        // stayed in the signature, its parts could be dropped after the lock is released.
+        // No other macro needs the pattern in the signature, so destructure in the body. The whole
+        // value is then dropped with the body, before the lock is released.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

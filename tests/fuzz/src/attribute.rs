@@ -59,8 +59,8 @@ mod suggest;
 mod template;
 #[path = "../../../lock-macros/src/tokens.rs"]
 mod tokens;
-#[path = "../../../lock-macros/src/variables.rs"]
-mod variables;
+#[path = "../../../lock-macros/src/used_variables.rs"]
+mod used_variables;
 
 /// Between the options and the function in the input.
 const NEXT: char = '\u{1e}';

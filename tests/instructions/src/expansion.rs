@@ -55,8 +55,8 @@ mod suggest;
 mod template;
 #[path = "../../../lock-macros/src/tokens.rs"]
 mod tokens;
-#[path = "../../../lock-macros/src/variables.rs"]
-mod variables;
+#[path = "../../../lock-macros/src/used_variables.rs"]
+mod used_variables;
 
 /// The options and the function of each kind.
 fn input(kind: &str) -> Option<(&'static str, &'static str)> {
