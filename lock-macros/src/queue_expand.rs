@@ -138,9 +138,9 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
             };
         }
     });
-    // Call the annotated function through `function_macro`, which expands to the function's name,
-    // so that a parameter with the same name cannot shadow it. If the function is not a free
-    // function, the compiler cannot find it, and the error shows the macro's name as a hint.
+    // Call the function through a macro, so that a parameter with the same name cannot shadow it.
+    // The macro is named `on_conflict_queue_is_for_free_functions_only`, because the compiler
+    // prints that name if the attribute is on an associated function.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);

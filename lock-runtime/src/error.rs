@@ -47,7 +47,7 @@ pub enum LockError {
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. Check the body's last writes.
     #[error(
-        "the lease on lock `{key}` was lost ({reason}); unless the function's transaction was tied to the lease, the function may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
+        "the lease on lock `{key}` was lost ({reason}); unless a database transaction was tied to the lease, the holder may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
     )]
     #[non_exhaustive]
     Lost {

@@ -71,7 +71,10 @@ impl LockGuard {
         match outcome {
             ReleaseOutcome::Released => Ok(()),
             ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
-            ReleaseOutcome::Failed(failure) => Err(failure.into_lock_error(lease.key())),
+            ReleaseOutcome::Failed(mut failure) => {
+                failure.reason += "; only the release has failed, and the lock expires after its ttl at the latest";
+                Err(failure.into_lock_error(lease.key()))
+            }
         }
     }
 }

@@ -31,8 +31,8 @@ impl LogThrottle {
         true
     }
 
-    /// Caps the delay until the next event at [`MAX_DELAY_AFTER_OUTAGE`]. Call it when a problem
-    /// ends.
+    /// Call this when a problem ends. If it comes back, it may be logged again after at most
+    /// [`MAX_DELAY_AFTER_OUTAGE`].
     pub(crate) fn limit_delay(&mut self, now: BootInstant) {
         if let Some((next, _)) = &mut self.0 {
             *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));

@@ -436,7 +436,8 @@ fn no_key() -> LockError {
 /// The generated code builds this with a struct literal, because a generic constructor would be
 /// compiled again for each annotated function.
 pub struct Complete<'a, R, F> {
-    /// The generated code must declare `call` before `body`, so that `body` is dropped first.
+    /// A local variable of the generated code. It is declared before the body's variable, so that a
+    /// cancelled body is dropped before the lock is released.
     pub call: &'a mut Call<R>,
     /// The function's body. It is set to `None` to drop it before the lock is released.
     pub body: Pin<&'a mut Option<F>>,

@@ -24,7 +24,7 @@ use crate::error::LockError;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot represent a call that was enqueued to run later",
-    label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `T` that is `Queued`",
+    label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `Result` whose value implements `Queued`",
     note = "write `Result<lock_runtime::Outcome<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::Queued`, with `fn queued(ticket: lock_runtime::Ticket) -> Self`"
 )]
 pub trait Queued {

@@ -119,8 +119,9 @@ impl Acquisition<'_> {
             // or `hold_at_least`) may be wrong for this one.
             let has_wrong_label = self.claim.claim.value.long_hold != LongHold::label(options);
             if has_wrong_label && how != Grant::ByMessage {
-                // Not every backend can change the value of a held lock. `Break` releases the lock,
-                // and the task starts over with a new claim.
+                // The label is part of the lock value, which not every backend can change while the
+                // lock is held. So release the lock and start over. Only after a grant `ByMessage`
+                // can a new request correct the label, which happens below.
                 return Break(());
             }
             // Request the lock again if the grant does not suit this waiter:

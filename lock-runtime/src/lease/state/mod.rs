@@ -95,8 +95,8 @@ struct Progress {
     /// Makes a shutdown wait briefly after the grace period, so that the body can be dropped. Set
     /// to `None` when the release starts, but not on a loss.
     unreleased: Option<TaskTrackerToken>,
-    /// Keeps an enclosing `shield` running if its caller drops it. Set to `None` together with
-    /// `held`.
+    /// While this token exists, a future inside `shield(…)` keeps running even if it is cancelled.
+    /// The release clears the token.
     shield: Option<ShieldToken>,
 }
 

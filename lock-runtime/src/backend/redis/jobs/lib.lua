@@ -4,7 +4,7 @@
 --
 -- KEYS, all in one slot:
 -- - `calls` (hash): id -> JSON record with these fields:
---   - group, stored, due, delay, attempts, tried, error
+--   - group, error, stored (time), due (time), delay (ms), attempts (maximum), tried (so far)
 --   - for_lock: 1 if the job waits for its lock
 --   - previous: id of the preceding job in the group, if any
 --   - stalls: number of leases that expired before the body started
@@ -18,12 +18,13 @@
 -- - `heads` (zset): waiting jobs that are the first of their group: id -> time from which they can
 --   be leased
 -- - `running` (zset): id -> time at which the lease expires
--- - `leases` (hash): token -> id, or '=' .. result for a minute after the lease ends. repair.lua
---   also stores its state here.
+-- - `leases` (hash): lease token -> job id. After the lease ends, see `end_lease`. repair.lua also
+--   stores its state here.
 -- - `dead` (zset): id -> time of death in fractional ms, unique within a group
 -- - `ended` (zset): prefixed id -> expiry time. Prefixes: 'd:' done job, 'c:' cancelled job, 't:'
 --   lease token, 's:' retry request, 'w:' worker
--- - `unsupported` (zset): id -> position: time of the first report in microseconds, unique
+-- - `unsupported` (zset): id -> position, a unique time in microseconds at which the job became
+--   unsupported
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
 -- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
 -- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
@@ -138,9 +139,9 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease. For a while, `LEASES` then maps the lease's token to `=` and the result (`how`)
--- instead of the job's id. This makes resent requests safe: a resent result gets the same reply,
--- and a resent lease request finds its token used, so it cannot lease a second job.
+-- Ends a job lease. For a minute, `LEASES` remembers how it ended, as in '=done'. If the worker
+-- resends a request with this token, it therefore gets the same reply, and cannot lease a second
+-- job.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
