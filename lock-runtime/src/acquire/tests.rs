@@ -407,3 +407,16 @@ async fn a_pending_release_of_this_process_is_a_conflict_only_for_a_call_that_wa
             .is_unavailable()
     );
 }
+
+/// A probe that gets its lock after the shutdown has ended could not release it.
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_waits_for_probes_in_flight() {
+    for (outage, waits) in [(ms(1_000), false), (ms(4_000), true)] {
+        let down = (0..1_000).map(|_| (AT_ONCE, unsent()));
+        let (_, manager) = MockBackend::default().acquires(down).manager();
+        assert!(acquire(&manager, &CallOptions::retry().wait(outage)).await.is_err());
+        let began = Instant::now();
+        crate::manager::shutdown(&manager, Duration::ZERO).await;
+        assert_eq!(began.elapsed() >= ms(1_000), waits, "{outage:?}");
+    }
+}

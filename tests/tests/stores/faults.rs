@@ -280,26 +280,3 @@ async fn a_few_probes_that_hit_a_dead_shard_do_not_open_the_circuit_breaker() {
     assert!(failed.unwrap_err().is_unavailable());
     assert!(locks.lock("alive").try_acquire().await.unwrap().is_some());
 }
-
-#[tokio::test]
-async fn a_shutdown_waits_for_the_probes_and_leaves_none_of_their_locks() {
-    let store = TestStore::with_rtt(ms(100));
-    let locks = manager(&store).await;
-    store.state().faulty_key = Some("dead");
-    store.inject(Method::Acquire, Fault::Fails, usize::MAX);
-    let mut call = Box::pin(locks.lock("dead").wait(LONG).acquire());
-    let has_probed = async || {
-        store
-            .state()
-            .requests
-            .iter()
-            .any(|(_, token)| token.contains("\tprobe\t"))
-    };
-    poll_until(&mut call, eventually("the probes begin", LONG, has_probed)).await;
-    drop(call);
-    locks.shutdown(Duration::ZERO).await;
-    let requests = store.state().requests.clone();
-    for (_, token) in requests.iter().filter(|(_, token)| token.contains("\tprobe\t")) {
-        assert!(requests.contains(&(Method::Release, token.clone())), "{token}");
-    }
-}
