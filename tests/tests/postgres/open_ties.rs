@@ -126,7 +126,7 @@ async fn among_several_holders_the_conflict_names_the_one_whose_lease_has_ended(
         let error = book(locks, &transaction, (&["a"], 2), Duration::ZERO)
             .await
             .unwrap_err();
-        assert_says(&error, "of `one`");
+        assert_says(&error, "in the process `one`");
         transaction.assert_blocks(Err::<(), _>(error));
 
         // Readers do not block each other, but their transaction blocks a writer.

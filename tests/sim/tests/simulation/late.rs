@@ -147,7 +147,7 @@ fn with_a_slow_end(seed: u64) -> Plan {
 #[test]
 fn a_shutdown_clears_up_behind_late_requests_as_long_as_it_can() {
     let (mut unanswered, mut given_up) = (0, 0);
-    for seed in 0..6 * SCALE {
+    for seed in 0..12 * SCALE {
         let outcome = run_plan(&with_a_slow_end(seed), false);
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
         unanswered += outcome.tally.unavailable;
