@@ -108,7 +108,7 @@ impl Endpoint {
             (_, Some(_)) if failure.applied == Applied::NotSent => {
                 "; if the server does not use TLS on this port, begin the URL with `redis` instead of `rediss`"
             }
-            // TLS 1.3 rejects a client only after the handshake, and a reset can overtake the alert.
+            // TLS 1.3 rejects a client after the handshake, and a reset can overtake the alert.
             (_, Some(_)) if is_closed => {
                 "; if the server requires a client certificate, pass one that it trusts to `Tls::client`"
             }
