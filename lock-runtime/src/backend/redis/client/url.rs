@@ -8,7 +8,7 @@ use redis::{ProtocolVersion, RedisConnectionInfo};
 use url::{Host, Url};
 
 use super::endpoint::{Address, Endpoint, NamedBy};
-use super::error::{add_address, is_login_refused};
+use super::error::{add_address, is_login_refused, redis_error};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, invalid};
 use crate::error::LockError;
@@ -295,6 +295,11 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         let reason = format!("the server at {address} has no database with this number");
         return invalid("database", reason);
     }
-    let hint = endpoint.scheme_hint(&failure);
-    LockError::backend(None, add_address(failure.reason, &address) + hint, failure.source)
+    let mut hint = endpoint.scheme_hint(&failure).to_owned();
+    // Redis may close a connection that has not logged in, before its error reply can be read.
+    let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
+    if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
+        hint += "; if the server requires a password, put it into the URL";
+    }
+    LockError::backend(None, add_address(failure.reason, &address) + &hint, failure.source)
 }
