@@ -155,7 +155,7 @@ fn a_shutdown_clears_up_behind_late_requests_as_long_as_it_can() {
     }
     // Otherwise there was nothing to release.
     assert!(
-        unanswered > 2 * SCALE && given_up > 2 * SCALE,
+        unanswered > 4 * SCALE && given_up > 4 * SCALE,
         "{unanswered} {given_up}"
     );
 }
