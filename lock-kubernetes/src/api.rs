@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::access::{Access, Verb};
 use crate::lease::{Lease, MANAGED_BY, MANAGER, unix_seconds};
 use crate::name::{is_label, lease_name};
+use crate::pool::Pool;
 
 const PAGE_SIZE: u32 = 500;
 const MAX_NAMESPACE_LENGTH: usize = 63;
@@ -21,6 +22,7 @@ const MAX_NAMESPACE_LENGTH: usize = 63;
 #[derive(Clone)]
 pub(crate) struct Api {
     client: kube::Client,
+    pool: Pool,
     pub(crate) namespace: String,
     access: Arc<Mutex<Access>>,
 }
@@ -52,6 +54,7 @@ struct Response {
 impl Api {
     pub(crate) fn new(client: kube::Client, namespace: String) -> Self {
         Self {
+            pool: Pool::new(client.clone()),
             client,
             namespace,
             access: Arc::default(),
@@ -171,7 +174,7 @@ impl Api {
 
     /// Sends `request`. Any error status becomes an `Err`, except a conflict or a missing Lease.
     async fn send(&self, verb: Verb, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
-        let response = self.client.send(request.map(Into::into)).await;
+        let response = self.pool.send(request.map(Into::into)).await;
         let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
         let body = body.collect_bytes().await.map_err(|error| self.unreachable(&error))?;
         let date = head.headers.get(DATE).and_then(|date| date.to_str().ok());

@@ -11,6 +11,7 @@ mod api;
 mod cleanup;
 mod lease;
 mod name;
+mod pool;
 mod store;
 
 pub use name::lease_name;

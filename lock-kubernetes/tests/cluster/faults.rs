@@ -11,7 +11,7 @@ use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::{Proxy, drop_at_each_await, eventually};
 use tokio::sync::Notify;
 
-use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, manager, secs, through};
+use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
 
 fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
@@ -179,4 +179,55 @@ async fn at_40_ms_a_crowd_costs_few_requests_and_a_dropped_call_leaves_no_lock()
     let call = || locks.lock("a").ttl(LONG_TTL).wait(LATE).run(tokio::task::yield_now());
     let is_free = async || other.lock("a").wait(LATE).run(async {}).await.unwrap();
     drop_at_each_await(call, is_free).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_survives_a_pool_full_of_dead_connections() {
+    let namespace = Namespace::new();
+    let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
+    let (client, _) = client(&namespace.server.config(proxy.port(), "", None)).await;
+    let locks = manager(LeaseStore::new(client.clone(), &namespace.name), "web-1");
+    let request = locks.lock("a").ttl(secs(20)).renew_every(secs(2));
+    let guard = request.acquire().await.unwrap();
+    while proxy.connections() < 60 {
+        join_all((0..60).map(|_| client.apiserver_version())).await;
+    }
+
+    proxy.hold_back();
+    let renewed_at = || namespace.lease("a")["spec"]["renewTime"].clone();
+    // A renewal that was already in flight may change the Lease once.
+    for _ in 0..2 {
+        let before = renewed_at();
+        eventually("a renewal", LATE, async || {
+            assert!(guard.lease().is_held());
+            renewed_at() != before
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_is_probed_only_once() {
+    let namespace = Namespace::new();
+    let proxy = Proxy::to_port(namespace.server.port());
+    let config = namespace.server.config(proxy.port(), "", None);
+    let (store, requests) = namespace.store_with(&config).await;
+    store.inspect("a").await.unwrap();
+
+    proxy.freeze();
+    let probes = || {
+        requests
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|r| r.ends_with("/livez"))
+            .count()
+    };
+    let stalled = || join_all((0..3).map(|_| store.inspect("a")));
+    tokio::select! {
+        _ = stalled() => panic!("the proxy is frozen"),
+        () = eventually("all probes", LATE, async || probes() >= 127) => {}
+    }
+    tokio::time::timeout(secs(2), stalled()).await.unwrap_err();
+    assert_eq!(probes(), 127);
 }
