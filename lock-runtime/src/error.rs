@@ -17,9 +17,9 @@ use crate::key::{Key, Keys};
 pub enum LockError {
     /// Another caller holds the lock. The body did not run. Retry later, or wait longer.
     #[error(
-        "lock `{key}` is held by {} (waited {:?}); {}",
+        "lock `{key}` is held by {}{}; {}",
         held_by(.holder.as_deref()),
-        whole_millis(*.waited),
+        after_waiting(*.waited),
         after_conflict(.holder.as_deref())
     )]
     #[non_exhaustive]
@@ -223,7 +223,7 @@ fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.and_then(Holder::open_tie).is_some() {
         "if your code opened that transaction before this call, the two are waiting for each other: commit before the call, or take the lock once around the whole transaction. Otherwise, retry later"
     } else {
-        "retry later, or use `on_conflict = \"retry\"` with a longer `wait`"
+        "retry later, or wait longer (`wait`, with `on_conflict = \"retry\"`)"
     }
 }
 
@@ -358,6 +358,13 @@ fn held_by(holder: Option<&Holder>) -> String {
     holder.map_or_else(|| "another caller".to_owned(), Holder::describe)
 }
 
+fn after_waiting(waited: Duration) -> String {
+    match whole_millis(waited) {
+        Duration::ZERO => String::new(),
+        waited => format!(" (waited {waited:?})"),
+    }
+}
+
 fn for_key(key: Option<&Key>) -> impl fmt::Display {
     key.map_or_else(String::new, |key| format!(" for lock `{key}`"))
 }
@@ -395,6 +402,13 @@ impl fmt::Display for LostReason {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_conflict_shows_how_long_the_call_waited_unless_it_did_not() {
+        let text = |waited| LockError::held_by(&Key::from("a").into(), waited, None).to_string();
+        assert!(text(Duration::from_micros(900)).contains("another caller; retry"));
+        assert!(text(Duration::from_micros(40_900)).contains("another caller (waited 40ms); retry"));
+    }
 
     #[test]
     fn an_error_stays_small_because_every_call_returns_one() {
