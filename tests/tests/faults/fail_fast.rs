@@ -81,6 +81,28 @@ async fn after_five_seconds_without_a_reply_calls_fail_without_a_request() {
     join_all([Topology::Redis, Topology::Postgres].map(|at| outage(at, freeze))).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_thousand_callers_cause_no_more_probes_than_one_and_all_get_their_locks_after_the_outage() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+        let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+        let keys: Vec<_> = (0..1_000).map(|key| key.to_string()).collect();
+        let began = Instant::now();
+        proxy.freeze();
+        join_all(keys.iter().map(|key| until_open(locks, key))).await;
+
+        proxy.thaw();
+        let call = async |key: &String| locks.lock(key.as_str()).wait(LATE).run(async {}).await;
+        for call in join_all(keys.iter().map(call)).await {
+            call.unwrap();
+        }
+        // Twelve probes at first, then five a second. Each has an acquire and a few releases.
+        let requests = proxy.requests_with("probe:");
+        let limit = 5 * (12 + 5 * began.elapsed().as_secs());
+        assert!(requests as u64 <= limit, "{topology:?}: {requests} requests");
+    }
+}
+
 #[tokio::test]
 async fn a_probe_ends_the_failures_only_when_the_server_accepts_writes_again() {
     let (server, locks) = redis().await;

@@ -1,7 +1,7 @@
 //! Servers that die, hang, fill up and fail over.
 
 use futures_util::TryFutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::{LockError, LockManager, LostReason};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::{Proxy, eventually, until_renewed, within};
@@ -225,7 +225,9 @@ async fn administration_outlasts_a_slow_request_for_the_same_key() {
             finished.unwrap();
             output.unwrap()
         };
-        assert!(behind_a_slow_request(Box::pin(locks.inspect("a").map_ok(|holder| holder.is_some()))).await);
+        let crowd = try_join_all((0..1_000).map(|_| locks.inspect("a")));
+        let crowd = crowd.map_ok(|holders| holders.iter().all(Option::is_some));
+        assert!(behind_a_slow_request(Box::pin(crowd)).await);
         assert!(!behind_a_slow_request(Box::pin(locks.forget("a"))).await);
         assert!(behind_a_slow_request(Box::pin(locks.force_release("a"))).await);
     })
