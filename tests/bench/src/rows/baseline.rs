@@ -85,7 +85,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         if case.call != Call::Job {
             row = row.figures(&[("server CPU", "µs/call")]);
         }
-        compare(bench, row, |variant| {
+        compare(bench, case, row, |variant| {
             server.clear();
             let mut before = server.usage();
             let measurement = measure(bench, variant, case, server.url(), || before = server.usage())?;
@@ -110,7 +110,7 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
             let proxy = case.rtt(bench).map(|rtt| Proxy::with_rtt(server.port(), rtt));
             (super::postgres::url(&server, proxy.as_ref()), proxy, server)
         });
-        compare(bench, row(&name, case), |variant| {
+        compare(bench, case, row(&name, case), |variant| {
             let (url, ..) = &servers[usize::from(variant == OURS)];
             Ok(figures(&measure(bench, variant, case, url.clone(), || ())?))
         })?;
@@ -132,8 +132,11 @@ fn row(name: &str, case: &Case) -> Row {
     row
 }
 
-fn compare(bench: &Bench, mut row: Row, run: impl FnMut(&'static str) -> Result<Measured>) -> Result<()> {
-    bench.rounds(&mut row, bench.size(5, 2), &[BASELINE, OURS], run);
+fn compare(bench: &Bench, case: &Case, mut row: Row, run: impl FnMut(&'static str) -> Result<Measured>) -> Result<()> {
+    // The ratios of single rounds vary by a fifth. All targets but the worker's are closer than
+    // that, so they need many rounds.
+    let rounds = if case.call == Call::Job { 5 } else { 21 };
+    bench.rounds(&mut row, bench.size(rounds, 2), &[BASELINE, OURS], run);
     bench.finish(row)
 }
 
