@@ -18,15 +18,16 @@ use tokio::time::{Instant, sleep, timeout};
 /// A request is stalled after this long, or after twice the last latency if that is longer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of probes in each round. A busy server answers the first probe, because `/livez` is
-/// exempt from its request queues.
-const ROUNDS: [usize; 7] = [1, 2, 4, 8, 16, 32, 64];
+/// exempt from its request queues. The total is small, because each probe can cost a hung server a
+/// TLS handshake.
+const ROUNDS: [usize; 5] = [1, 2, 4, 8, 16];
 const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[derive(Clone)]
 pub(crate) struct Pool {
     client: kube::Client,
-    /// The latency of the last response. Probing resets it to `None`, and does not run again before
-    /// the next response, so that an outage does not cause a flood of new connections.
+    /// The latency of the last response. It is `None` after probing or a failed request, and then
+    /// no probes are sent. Otherwise they would flood a server that is down or restarting.
     latency: Arc<Mutex<Option<Duration>>>,
 }
 
@@ -47,11 +48,11 @@ impl Pool {
         let sent = Instant::now();
         let response = tokio::select! {
             biased;
-            response = self.client.send(request) => response?,
+            response = self.client.send(request) => response,
             never = self.probe_after_stall() => match never {},
         };
-        *self.latency() = Some(sent.elapsed());
-        Ok(response)
+        *self.latency() = response.is_ok().then(|| sent.elapsed());
+        response
     }
 
     async fn probe_after_stall(&self) -> Infallible {

@@ -189,8 +189,8 @@ async fn a_lease_survives_a_pool_full_of_dead_connections() {
     let locks = manager(LeaseStore::new(client.clone(), &namespace.name), "web-1");
     let request = locks.lock("a").ttl(secs(20)).renew_every(secs(2));
     let guard = request.acquire().await.unwrap();
-    while proxy.connections() < 60 {
-        join_all((0..60).map(|_| client.apiserver_version())).await;
+    while proxy.connections() < 30 {
+        join_all((0..30).map(|_| client.apiserver_version())).await;
     }
 
     proxy.hold_back();
@@ -207,7 +207,7 @@ async fn a_lease_survives_a_pool_full_of_dead_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_is_probed_only_once() {
+async fn a_hung_server_is_probed_only_once_and_a_restarting_one_not_at_all() {
     let namespace = Namespace::new();
     let proxy = Proxy::to_port(namespace.server.port());
     let config = namespace.server.config(proxy.port(), "", None);
@@ -226,8 +226,20 @@ async fn an_outage_is_probed_only_once() {
     let stalled = || join_all((0..3).map(|_| store.inspect("a")));
     tokio::select! {
         _ = stalled() => panic!("the proxy is frozen"),
-        () = eventually("all probes", LATE, async || probes() >= 127) => {}
+        () = eventually("all probes", LATE, async || probes() >= 31) => {}
     }
     tokio::time::timeout(secs(2), stalled()).await.unwrap_err();
-    assert_eq!(probes(), 127);
+    assert_eq!(probes(), 31);
+
+    // A restarting server refuses connections, and then accepts them long before it responds.
+    proxy.thaw();
+    store.inspect("a").await.unwrap();
+    let before = probes();
+    proxy.refuse(true);
+    proxy.cut();
+    store.inspect("a").await.unwrap_err();
+    proxy.refuse(false);
+    proxy.freeze();
+    tokio::time::timeout(secs(2), stalled()).await.unwrap_err();
+    assert_eq!(probes(), before);
 }
