@@ -15,52 +15,44 @@ use http::{Request, Uri};
 use kube::client::Body;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A request is stalled after this long, or after twice the last latency if that is longer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of probes in each round. A busy server answers the first probe, because `/livez` is
-/// exempt from its request queues. The total is small, because each probe can cost a hung server a
-/// TLS handshake.
-const ROUNDS: [usize; 5] = [1, 2, 4, 8, 16];
+/// The number of probes in each round. The total is small, because each probe can cost a struggling
+/// server a TLS handshake.
+const ROUNDS: [u32; 5] = [1, 2, 4, 8, 16];
 const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
+/// Each probe delays the next series of rounds by this much, which limits the rate of probes to a
+/// slow or hung server. It exceeds `ROUND_TIMEOUT`, so that two series do not overlap.
+const COOLDOWN_PER_PROBE: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub(crate) struct Pool {
     client: kube::Client,
-    /// The latency of the last response. It is `None` after probing or a failed request, and then
-    /// no probes are sent. Otherwise they would flood a server that is down or restarting.
-    latency: Arc<Mutex<Option<Duration>>>,
+    cooldown_end: Arc<Mutex<Instant>>,
 }
 
 impl Pool {
     pub(crate) fn new(client: kube::Client) -> Self {
         Self {
             client,
-            latency: Arc::default(),
+            cooldown_end: Arc::new(Mutex::new(Instant::now())),
         }
-    }
-
-    fn latency(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.latency.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `request`. If it stalls, removes dead connections so that a retry gets through.
     pub(crate) async fn send(&self, request: Request<Body>) -> kube::Result<http::Response<Body>> {
-        let sent = Instant::now();
-        let response = tokio::select! {
+        tokio::select! {
             biased;
             response = self.client.send(request) => response,
             never = self.probe_after_stall() => match never {},
-        };
-        *self.latency() = response.is_ok().then(|| sent.elapsed());
-        response
+        }
     }
 
     async fn probe_after_stall(&self) -> Infallible {
-        let latency = self.latency().unwrap_or_default();
-        sleep(STALL_TIMEOUT.max(latency * 2)).await;
-        if self.latency().take().is_some() {
+        sleep(STALL_TIMEOUT).await;
+        if *self.cooldown_end() <= Instant::now() {
             let mut probes = FuturesUnordered::new();
             for count in ROUNDS {
+                self.extend_cooldown(COOLDOWN_PER_PROBE * count);
                 probes.extend((0..count).map(|_| self.probe()));
                 if timeout(ROUND_TIMEOUT, probes.next()).await.is_ok() {
                     break;
@@ -70,7 +62,17 @@ impl Pool {
         std::future::pending().await
     }
 
-    /// Resolves after any response or error.
+    fn cooldown_end(&self) -> MutexGuard<'_, Instant> {
+        self.cooldown_end.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn extend_cooldown(&self, time: Duration) {
+        let mut end = self.cooldown_end();
+        *end = Instant::now().max(*end) + time;
+    }
+
+    /// Resolves after any response or error. `/livez` needs no permission, and is exempt from the
+    /// server's request queues.
     async fn probe(&self) {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static("/livez");

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kube::client::Body;
 use lock_kubernetes::LeaseStore;
 use lock_runtime::store::{LockStore, Ownership};
-use lock_tests::{Proxy, drop_at_each_await, eventually};
+use lock_tests::{Proxy, at_rate, drop_at_each_await, eventually};
 use tokio::sync::Notify;
 
 use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
@@ -207,39 +207,18 @@ async fn a_lease_survives_a_pool_full_of_dead_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hung_server_is_probed_only_once_and_a_restarting_one_not_at_all() {
+async fn a_slow_server_gets_at_most_two_probes_a_second() {
     let namespace = Namespace::new();
     let proxy = Proxy::to_port(namespace.server.port());
     let config = namespace.server.config(proxy.port(), "", None);
     let (store, requests) = namespace.store_with(&config).await;
-    store.inspect("a").await.unwrap();
-
-    proxy.freeze();
-    let probes = || {
-        requests
-            .lock()
-            .unwrap()
-            .iter()
-            .filter(|r| r.ends_with("/livez"))
-            .count()
-    };
-    let stalled = || join_all((0..3).map(|_| store.inspect("a")));
-    tokio::select! {
-        _ = stalled() => panic!("the proxy is frozen"),
-        () = eventually("all probes", LATE, async || probes() >= 31) => {}
+    proxy.delay(secs(2));
+    let began = Instant::now();
+    for call in at_rate(10, 50, |_| store.inspect("a")).await {
+        call.output.unwrap();
     }
-    tokio::time::timeout(secs(2), stalled()).await.unwrap_err();
-    assert_eq!(probes(), 31);
-
-    // A restarting server refuses connections, and then accepts them long before it responds.
-    proxy.thaw();
-    store.inspect("a").await.unwrap();
-    let before = probes();
-    proxy.refuse(true);
-    proxy.cut();
-    store.inspect("a").await.unwrap_err();
-    proxy.refuse(false);
-    proxy.freeze();
-    tokio::time::timeout(secs(2), stalled()).await.unwrap_err();
-    assert_eq!(probes(), before);
+    let requests = requests.lock().unwrap();
+    let probes = requests.iter().filter(|request| request.ends_with("/livez")).count();
+    let limit = 31 + 2 * usize::try_from(began.elapsed().as_secs()).unwrap();
+    assert!((1..=limit).contains(&probes), "{probes} probes");
 }
