@@ -365,11 +365,14 @@ impl Holder {
         if let Some(tie) = &self.lock.tie {
             return tie.describe();
         }
-        let owner = match (self.owner(), self.function()) {
+        let mut owner = match (self.owner(), self.function()) {
             ("", _) => "a client without an owner label".to_owned(),
             (owner, "") => format!("`{owner}`"),
             (owner, function) => format!("`{owner}` in `{function}`"),
         };
+        if let Some(permits) = permits_of(&self.lock.value) {
+            owner += &format!(" (with one of {permits} permits)");
+        }
         match self.lock.remaining {
             None => format!("{owner}, and has no ttl"),
             Some(Duration::ZERO) => owner,
@@ -422,6 +425,7 @@ pub(crate) fn whole_millis(time: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::LockMode;
 
     fn holder(value: &str) -> Holder {
         let lock = StoredLock {
@@ -443,6 +447,18 @@ mod tests {
             holder.since(),
             Some(UNIX_EPOCH + Duration::from_millis(1_797_621_638_209))
         );
+    }
+
+    #[test]
+    fn a_conflict_says_if_the_lock_is_a_semaphore() {
+        let describe = |mode| {
+            let mut value = crate::backend::OwnerToken::for_test(7, "web");
+            value.mode = mode;
+            holder(&value.text()).describe()
+        };
+        assert!(describe(LockMode::Permits(2)).contains("`shop::ship` (with one of 2 permits)"));
+        assert!(!describe(LockMode::Shared).contains("permits"));
+        assert!(!describe(LockMode::Exclusive).contains("permits"));
     }
 
     #[test]

@@ -110,7 +110,7 @@ impl Key {
 
     pub(crate) fn check(&self) -> Result<(), LockError> {
         let reason = match self.text.len() - self.namespace_len {
-            0 => "it is empty; a key needs at least one character".to_owned(),
+            0 => "it is empty; a key needs at least one character, and `lock_all` needs at least one key".to_owned(),
             1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
                 "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
             ),
