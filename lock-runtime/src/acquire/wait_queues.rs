@@ -43,8 +43,9 @@ const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
-    /// order keeps simulation tests deterministic.
-    by_name: Mutex<BTreeMap<String, WaitQueue>>,
+    /// order keeps simulation tests deterministic. The queues are boxed, because the map copies a
+    /// value several times when it inserts or removes it.
+    by_name: Mutex<BTreeMap<String, Box<WaitQueue>>>,
     pub(super) turns: Turns,
     pub(crate) limits: FirstRequestLimits,
 }
@@ -98,7 +99,7 @@ impl WaitQueues {
         // callers wait behind it. Other calls join the queue only if their own attempt finds the
         // lock held.
         if waiter.is_plain() {
-            by_name.insert(name.to_owned(), WaitQueue::with_first(Arc::clone(waiter)));
+            by_name.insert(name.to_owned(), Box::new(WaitQueue::with_first(Arc::clone(waiter))));
         } else if let LockMode::Permits(_) = mode {
             by_name.entry(name.to_owned()).or_default().begin_first_request();
         }
