@@ -22,15 +22,15 @@ fn fails_fast(locks: &LockManager) -> bool {
 }
 
 /// Makes one call after another, until a call fails without a request.
-async fn until_open(locks: &LockManager, key: &str) {
-    // The ttl is short, because the release after a lost reply is retried for one ttl.
+fn until_open(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
+    // Not in the future: among many callers, the last one is polled well after the outage began.
     let began = Instant::now();
-    within(LATE * 2, "a call that is not sent", async {
+    within(LATE * 2, "a call that is not sent", async move {
+        // The ttl is short, because the release after a lost reply is retried for one ttl.
         let call = async || locks.lock(key).ttl(SOON).try_acquire().await.unwrap_err().to_string();
         while !call().await.contains("so this one was not sent") {}
+        assert!(began.elapsed() >= ANSWER);
     })
-    .await;
-    assert!(began.elapsed() >= ANSWER);
 }
 
 fn refuse(proxy: &Proxy, refuse: bool) {
