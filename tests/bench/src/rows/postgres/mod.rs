@@ -125,7 +125,7 @@ fn own_keys(bench: &Bench, row: Row, url: &str, tasks: usize) -> Result<()> {
     // All rounds use the same connections, because a new server process has cold caches.
     let connections = runtime.block_on(try_join_all((0..tasks).map(|_| ByHand::connect(url))))?;
     let locks = runtime.block_on(LockManager::connect(url));
-    bench.rounds(&mut row, bench.size(7, 2), &super::names(&VARIANTS), |variant| {
+    bench.rounds(&mut row, bench.size(21, 2), &super::names(&VARIANTS), |variant| {
         let protocol = super::kind(&VARIANTS, variant)?;
         let cycle = &async |id: usize| match (protocol, &locks) {
             (Some(protocol), _) => connections[id].cycle(protocol, id).await,
