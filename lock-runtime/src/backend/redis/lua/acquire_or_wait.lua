@@ -9,12 +9,24 @@ local waiter = {
 }
 
 local now = server_ms()
-local queues = wait_queues(value, now)
 local held, gap_ms = redis.pcall('GET', lock.name), nil
 if type(held) == 'table' then
   return held
 end
-local is_free, may_be_queued = not held, true
+waiter.since = now - waited_ms
+-- Fast path: another claim holds the lock, and this claim is the first waiter. LINDEX returns false
+-- for an empty wait queue, and an error if this Redis user may not read it.
+if held and not string.find(held, string.match(value, '^%S*'), 1, true)
+  and redis.pcall('LINDEX', lock.queue, '0') == false
+then
+  local joined = redis.pcall('RPUSH', lock.queue, format_position(waiter, value, waiter.since, now))
+  if type(joined) == 'number' then
+    redis.call('PEXPIRE', lock.queue, 2 * waiter.valid_ms)
+  end
+  mark(lock.name, held)
+  return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}
+end
+local queues, is_free, may_be_queued = wait_queues(value, now), not held, true
 -- If the lock is free, check for waiters with LINDEX, which does not write. Redis ignores its
 -- memory limit after a script's first write, so a write here would make a server that is out of
 -- memory accept the SET below.
@@ -45,7 +57,6 @@ if not (held or gap_ms) or queues.is_own(held) then
   end
   return fence
 end
-waiter.since = now - waited_ms
 -- Join the wait queue before the first entry for which the callback is true, or else at the end.
 -- The callback is true for a shared or semaphore claim that started waiting later than this claim.
 -- `mode_of` is nil for an exclusive claim, so an exclusive entry never matches.
@@ -57,6 +68,6 @@ if gap_ms then
   return {0, gap_ms, ''}
 end
 if not is_free then
-  queues.mark(lock, held)
+  mark(lock.name, held)
 end
 return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}

@@ -173,7 +173,7 @@ local function take_or_wait(keys, args, mode, now)
     if waiter then
       waiter.since = since
       queues.join(lock, waiter, function(text) return text == behind end)
-      queues.mark(lock, lock.held or '')
+      mark(lock.name, lock.held or '')
     end
     for i = 1, is_repeated and #locks or 0 do
       if i ~= index then
@@ -228,7 +228,7 @@ local function take_or_wait(keys, args, mode, now)
       if not mode then
         -- Mark this exclusive lock if waiters remain, so that its release checks the wait queue. If
         -- LINDEX finds no waiter, `mark` gets '' and does nothing.
-        queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
+        mark(lock.name, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)
       end

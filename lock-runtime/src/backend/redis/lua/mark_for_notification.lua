@@ -4,6 +4,6 @@ local name = KEYS[1]
 
 local held = redis.pcall('GET', name)
 if type(held) == 'string' then
-  wait_queues('', 0).mark({name = name}, held)
+  mark(name, held)
 end
 return held and 1 or 0

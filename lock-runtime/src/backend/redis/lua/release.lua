@@ -11,19 +11,39 @@
 local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
-local held = redis.pcall('GET', name)
--- Fast path: delete the lock without granting it to a waiter. LINDEX returns no string if the wait
--- queue is empty, or if this Redis user may not read it. In the second case there may be waiters,
--- but they retry on their own timers.
-if is_held_by(held, value) and stay_ms == '0'
-  and type(redis.pcall('LINDEX', queue, '0')) ~= 'string'
-then
+local function delete()
   redis.call('DEL', name)
   redis.pcall('PUBLISH', channel, '')
   return 1
 end
-local lock, queues = {name = name, stream = stream, queue = queue}, wait_queues(value, server_ms())
-if next_gap and stay_ms == '0' and is_held_by(held, value) then
-  queues.open_gap_if_due(lock, next_gap)
+
+local lock, held = {name = name, stream = stream, queue = queue}, redis.pcall('GET', name)
+if is_held_by(held, value) and stay_ms == '0' then
+  -- Fast path: nobody waits. LINDEX also returns no string if this Redis user may not read the wait
+  -- queue. There may be waiters then, but they retry on their own timers.
+  local first = redis.pcall('LINDEX', queue, '0')
+  if type(first) ~= 'string' then
+    return delete()
+  end
+  local now = server_ms()
+  if next_gap then
+    local queues = wait_queues(value, now)
+    queues.open_gap_if_due(lock, next_gap)
+    return queues.release(lock, held, 0, channel)
+  end
+  -- Fast path: the first entry belongs to another claim, and needs no special case of `grant_next`.
+  local position = parse_position(first, now)
+  if position.is_valid and position.fences ~= '0'
+    and not string.find(first, string.match(value, '^%S*'), 1, true)
+    and type(redis.pcall('LPOP', queue)) == 'string'
+  then
+    if not grant(lock, position) then
+      return delete()
+    end
+    if redis.pcall('LINDEX', queue, '0') then
+      wait_queues(value, now).notify_first(lock)
+    end
+    return 1
+  end
 end
-return queues.release(lock, held, tonumber(stay_ms), channel)
+return wait_queues(value, server_ms()).release(lock, held, tonumber(stay_ms), channel)

@@ -42,7 +42,9 @@ local function draw_fences(stream, count)
   if last > 999 then
     ms, number, last = ms + math.floor(number / 1000) + 1, 0, count - 1
   end
-  ms = string.format('%.0f', ms)
+  if type(ms) == 'number' then
+    ms = string.format('%.0f', ms)
+  end
   id = redis.pcall('XADD', stream, 'MAXLEN', '~', kept, ms .. '-' .. last, 'f', '')
   if type(id) == 'table' then
     return nil, id

@@ -20,9 +20,57 @@
 -- A wait queue counts as empty if the Redis user lacks permission for its key, or if another
 -- program stores something else there.
 
+local function format_position(waiter, value, since, now)
+  return table.concat({
+    now + waiter.valid_ms, waiter.keep_ms, waiter.fences, since, waiter.calls, waiter.channel,
+    waiter.request_number, value
+  }, ' ')
+end
+
+-- Parses a wait queue entry. The channel name may contain spaces, because the namespace may.
+local function parse_position(text, now)
+  local valid_until, keep_ms, fences, since, channel, ending, claim =
+    string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
+  valid_until = tonumber(valid_until) or 0
+  return {
+    is_valid = valid_until >= now, valid_until = valid_until, keep_ms = keep_ms, fences = fences,
+    since = tonumber(since) or 0,
+    channel = channel, ending = ending, value = claim,
+  }
+end
+
+local function notify(position, fence)
+  redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
+end
+
+-- Grants the lock to a waiter whose entry has been removed. If the server rejects that, tells the
+-- waiter to send another acquire, and returns false.
+local function grant(lock, position)
+  local fence = draw_fences(lock.stream, position.fences)
+  local set = fence and redis.pcall('SET', lock.name, position.value, 'PX', position.keep_ms)
+  local is_granted = set and not set.err
+  notify(position, is_granted and fence)
+  return is_granted
+end
+
+-- Appends MARK to the lock's value (`held`), so that the holder's release checks the wait queue.
+-- Does nothing unless the holder is an exclusive claim from this library.
+local function mark(name, held)
+  if not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
+    return
+  end
+  if redis.pcall('SET', name, held .. MARK, 'KEEPTTL').err then
+    -- Redis 5 has no KEEPTTL. Add 1 ms, because PTTL rounds down.
+    local left = redis.call('PTTL', name)
+    if left >= 0 then
+      redis.pcall('SET', name, held .. MARK, 'PX', left + 1)
+    end
+  end
+end
+
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. Creating these closures takes as long as a Redis
--- command, so the scripts' fast paths do not call this function.
+-- table of keys: {name, stream, queue, holders}. Creating these closures takes as long as ten Redis
+-- commands, so the scripts' fast paths do not call this function.
 local function wait_queues(value, now)
   local queues = {}
   -- One call skips at most this many expired entries, because the script blocks the server.
@@ -54,16 +102,8 @@ local function wait_queues(value, now)
   end
   queues.is_compatible = is_compatible
 
-  -- Parses a wait queue entry. The channel name may contain spaces, because the namespace may.
   local function parse(text)
-    local valid_until, keep_ms, fences, since, channel, ending, claim =
-      string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
-    valid_until = tonumber(valid_until) or 0
-    return {
-      is_valid = valid_until >= now, valid_until = valid_until, keep_ms = keep_ms, fences = fences,
-      since = tonumber(since) or 0,
-      channel = channel, ending = ending, value = claim,
-    }
+    return parse_position(text, now)
   end
   queues.parse = parse
 
@@ -74,10 +114,6 @@ local function wait_queues(value, now)
     return position.keep_ms == '0'
   end
   queues.is_gap = is_gap
-
-  local function notify(position, fence)
-    redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
-  end
 
   local function find_own(texts)
     for i = 1, #texts do
@@ -110,21 +146,6 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Appends MARK to the lock's value (`held`), so that the holder's release checks the wait queue.
-  -- Does nothing unless the holder is an exclusive claim from this library.
-  function queues.mark(lock, held)
-    if not string.match(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
-      return
-    end
-    if redis.pcall('SET', lock.name, held .. MARK, 'KEEPTTL').err then
-      -- Redis 5 has no KEEPTTL. Add 1 ms, because PTTL rounds down.
-      local left = redis.call('PTTL', lock.name)
-      if left >= 0 then
-        redis.pcall('SET', lock.name, held .. MARK, 'PX', left + 1)
-      end
-    end
-  end
-
   -- Adds this claim to the wait queue, or updates its entry. A new entry is inserted before the
   -- first entry for which `is_behind` returns true.
   function queues.join(lock, waiter, is_behind)
@@ -133,11 +154,7 @@ local function wait_queues(value, now)
     if own then
       since = math.min(since, parse(texts[own]).since)
     end
-    local fields = {
-      now + waiter.valid_ms, waiter.keep_ms, waiter.fences, since, waiter.calls, waiter.channel,
-      waiter.request_number, value
-    }
-    local text, behind, joined = table.concat(fields, ' '), nil, nil
+    local text, behind, joined = format_position(waiter, value, since, now), nil, nil
     for i = 1, own and 0 or #texts do
       behind = behind or is_behind(texts[i]) and texts[i]
     end
@@ -237,15 +254,11 @@ local function wait_queues(value, now)
         queues.notify_sharing(lock, 0)
         return position.value
       elseif position.is_valid then
-        local fence = draw_fences(lock.stream, position.fences)
-        local set = fence and redis.pcall('SET', lock.name, position.value, 'PX', position.keep_ms)
-        if set and not set.err then
-          notify(position, fence)
-          queues.notify_first(lock)
-          return position.value
+        if not grant(lock, position) then
+          return nil
         end
-        notify(position)
-        return nil
+        queues.notify_first(lock)
+        return position.value
       end
     end
   end
