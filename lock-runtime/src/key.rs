@@ -110,7 +110,7 @@ impl Key {
 
     pub(crate) fn check(&self) -> Result<(), LockError> {
         let reason = match self.text.len() - self.namespace_len {
-            0 => "it is empty; a key needs at least one character, and `lock_all` needs at least one key".to_owned(),
+            0 => "it is empty; a key needs at least one character".to_owned(),
             1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
                 "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
             ),
@@ -158,14 +158,25 @@ impl Keys {
         self.all().iter().any(|key| key.name() == name)
     }
 
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        if self.all().is_empty() {
+            let reason = "the list is empty; give `lock_all` at least one key".to_owned();
+            return Err(LockError::InvalidKey {
+                key: Key::empty(),
+                reason,
+            });
+        }
+        self.all().iter().try_for_each(Key::check)
+    }
+
     pub(crate) fn try_change(&mut self, change: impl Fn(&mut Key) -> Result<(), LockError>) -> Result<(), LockError> {
-        change(&mut self.first)?;
         if let Some(all) = &self.all {
+            self.check()?;
             let mut changed = all.to_vec();
-            changed.iter_mut().try_for_each(change)?;
+            changed.iter_mut().try_for_each(&change)?;
             self.all = Some(changed.into());
         }
-        Ok(())
+        change(&mut self.first)
     }
 }
 
@@ -176,13 +187,13 @@ impl From<Key> for Keys {
 }
 
 impl From<Vec<Key>> for Keys {
-    /// An empty list yields the empty key, which is invalid.
+    /// An empty list is kept, so that [`Keys::check`] can reject it.
     fn from(keys: Vec<Key>) -> Self {
         let mut seen = BTreeSet::new();
         let all: Vec<Key> = keys.iter().filter(|key| seen.insert(*key)).cloned().collect();
         Self {
             first: all.first().cloned().unwrap_or_else(Key::empty),
-            all: (all.len() > 1).then(|| all.into()),
+            all: (all.len() != 1).then(|| all.into()),
         }
     }
 }

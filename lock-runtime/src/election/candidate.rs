@@ -34,7 +34,7 @@ impl Candidate {
     /// Creates a candidate. Fails for an invalid key or option, so that the caller learns of the
     /// mistake before any request is sent.
     pub(super) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
-        keys.all().iter().try_for_each(Key::check)?;
+        keys.check()?;
         manager.0.context.capabilities.check_key_count(&keys)?;
         manager.0.context.resolve_options(options, keys.first())?;
         Ok(Self {

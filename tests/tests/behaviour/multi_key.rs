@@ -132,6 +132,7 @@ async fn a_key_that_is_named_twice_counts_once_and_no_key_is_an_error() {
         guard.release().await.unwrap();
         let none = locks.lock_all([] as [&str; 0]).acquire().await.unwrap_err();
         assert!(matches!(none, LockError::InvalidKey { .. }), "{none}");
+        assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
         let invalid = both(locks, ["a", ""]).acquire().await.unwrap_err();
         assert!(matches!(invalid, LockError::InvalidKey { .. }), "{invalid}");
     })
