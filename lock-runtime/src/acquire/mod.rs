@@ -143,7 +143,12 @@ impl Acquirer {
             },
         };
         drop(first_request);
-        let (waited, key) = (self.clock().now().since(started), keys.first());
+        // A call that does not wait has only spent a round trip, which is not reported as a wait.
+        let waited = options
+            .wait
+            .holder
+            .map_or(Duration::ZERO, |_| self.clock().now().since(started));
+        let key = keys.first();
         match (not_granted, position) {
             (NotGranted::Busy(holder), Some(mut position)) if waited < options.wait.holder.unwrap_or_default() => {
                 position.end_first_try(holder)?;

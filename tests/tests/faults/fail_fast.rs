@@ -23,7 +23,8 @@ fn fails_fast(locks: &LockManager) -> bool {
 
 /// Makes one call after another, until a call fails without a request.
 fn until_open(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
-    // Not in the future: among many callers, the last one is polled well after the outage began.
+    // Read the clock before the future is first polled: among many callers, the last one is polled
+    // well after the outage began.
     let began = Instant::now();
     within(LATE * 2, "a call that is not sent", async move {
         // The ttl is short, because the release after a lost reply is retried for one ttl.
