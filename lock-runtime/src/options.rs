@@ -420,13 +420,12 @@ impl ResolvedOptions {
         }
         let mode = options.mode().map_err(|reason| invalid("permits", reason))?;
         let wait = options.wait_limits(default_wait, ttl);
-        let durations = [
-            ("wait", wait.holder),
-            ("max_hold", options.max_hold),
-            ("hold_at_least", options.hold_at_least),
-            ("backoff", Some(max)),
-        ];
-        if let Some((option, _)) = durations.iter().find(|(_, duration)| *duration > Some(MAX_DURATION)) {
+        let too_long = |option, duration: Option<Duration>| (duration? > MAX_DURATION).then_some(option);
+        let too_long = too_long("wait", wait.holder)
+            .or(too_long("max_hold", options.max_hold))
+            .or(too_long("hold_at_least", options.hold_at_least))
+            .or(too_long("backoff", Some(max)));
+        if let Some(option) = too_long {
             return Err(invalid(option, "it is over 100 years; use a shorter duration"));
         }
         Ok(Self {

@@ -43,9 +43,8 @@ const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
-    /// order keeps simulation tests deterministic. The queues are boxed, because the map copies a
-    /// value several times when it inserts or removes it.
-    by_name: Mutex<BTreeMap<String, Box<WaitQueue>>>,
+    /// order keeps simulation tests deterministic.
+    by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
     pub(crate) limits: FirstRequestLimits,
 }
@@ -99,7 +98,7 @@ impl WaitQueues {
         // callers wait behind it. Other calls join the queue only if their own attempt finds the
         // lock held.
         if waiter.is_plain() {
-            by_name.insert(name.to_owned(), Box::new(WaitQueue::with_first(Arc::clone(waiter))));
+            by_name.insert(name.to_owned(), WaitQueue::with_first(Arc::clone(waiter)));
         } else if let LockMode::Permits(_) = mode {
             by_name.entry(name.to_owned()).or_default().begin_first_request();
         }
@@ -161,10 +160,18 @@ impl HandOff for WaitQueues {
         // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
         // for the new holder.
         let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
-        let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough_for(lease, waiter, now);
-        let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
-        let taken = may_hand_off.then(|| self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), take));
-        let Some((waiter, position_released, wake)) = taken.flatten() else {
+        let taken = may_hand_off.then(|| {
+            let (deadline, renewal) = lease.schedule_after_hand_off(now);
+            let is_enough = |waiter: &Waiter| is_enough_for(waiter, lease.options.ttl, deadline.since(now));
+            let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough(waiter);
+            let name = queue_name(&lease.claim.keys, lease.claim.value.mode);
+            Some((
+                self.with(&name, |queue| queue.take_for_hand_off(can_use))?,
+                deadline,
+                renewal,
+            ))
+        });
+        let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
             if lease.options.hold_at_least.is_none() {
                 self.turns.release_begins(&lease.claim.keys, lease.claim.value.mode);
             }
@@ -173,14 +180,13 @@ impl HandOff for WaitQueues {
         if let Wake::Task(task) = wake {
             task.notify_one();
         }
-        let remaining = lease.deadline().since(now);
         let next_renewal = next_renewal(now, &waiter.options.lease)
-            .min(lease.next_renewal_after_hand_off(now))
-            .min(now.plus(remaining / 4));
+            .min(renewal)
+            .min(now.plus(deadline.since(now) / 4));
         let grant = NewLease {
             claim: lease.claim.clone(),
             fence: Fence::from(lease.fence.get() + 1),
-            deadline: lease.deadline(),
+            deadline,
             next_renewal,
             granted_at: now,
             hand_offs: HandOffBudget {
@@ -202,18 +208,18 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if `lease` may be handed off to `waiter`. All of these must hold:
+/// Returns true if a lease with this `ttl` and `remaining` time may be handed off to `waiter`. All
+/// of these must hold:
 ///
 /// - The waiter uses the same ttl as the lease. Otherwise its renewal could shorten the lease.
 /// - The waiter has renewals turned on (`renew_every`), because part of the ttl is already used up.
 /// - The waiter has not timed out.
-/// - The lease is valid for at least `min_remaining`.
-fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
-    let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
-    waiter.options.lease.ttl == lease.options.ttl
+/// - The lease is valid for at least `MIN_REMAINING_TTL`, or a quarter of its ttl.
+fn is_enough_for(waiter: &Waiter, ttl: Duration, remaining: Duration) -> bool {
+    waiter.options.lease.ttl == ttl
         && waiter.options.lease.renew_every.is_some()
         && !waiter.is_overdue()
-        && lease.deadline().since(now) >= min_remaining
+        && (remaining >= MIN_REMAINING_TTL || remaining >= ttl / 4)
 }
 
 #[cfg(test)]

@@ -251,6 +251,7 @@ impl<R> Call<R> {
                     *output = Poll::Ready(self.refuse(error));
                     return Poll::Ready(BodyEnd::Refused);
                 }
+                self.phase = CallPhase::Running(LossWatch::Checked);
             }
         }
         self.poll_held(body, context, output)

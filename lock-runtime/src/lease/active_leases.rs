@@ -100,7 +100,8 @@ impl ActiveLeases {
             return None;
         }
         self.timer.remove(lease);
-        let lost = lease.loss();
+        // `start_release` has checked the deadline.
+        let lost = lease.recorded_loss();
         // If the backend may have lost its data since it last confirmed this lease, tell `hand_off`
         // that the lease is `Missing`. The next waiter then does not receive a lock that may no
         // longer exist.

@@ -76,12 +76,12 @@ impl LeaseHandle {
         let waited = || grant.granted_at.since(started);
         let telemetry = telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited);
         let lease = Arc::new(LeaseInner::new(grant, options.lease, context, clock, telemetry));
-        let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
+        let handle = Self::new(lease, Arc::clone(active_leases));
         // A shutdown that began before the `watch` call may have missed this lease, so end the
         // lease here.
-        if lease.context.is_closed_to(options.caller) {
-            lease.mark_lost(LostReason::Shutdown);
+        if active_leases.context.is_closed_to(options.caller) {
+            handle.inner().mark_lost(LostReason::Shutdown);
             return None;
         }
         Some(handle)

@@ -15,6 +15,8 @@ use crate::options::OnLost;
 /// Records how the task that polls a body will be woken if the lease is lost.
 pub(crate) enum LossWatch {
     New,
+    /// Like `New`, but the caller has just checked the lease, so the first poll need not.
+    Checked,
     /// The task's waker is registered with the lease.
     Registered,
     /// A re-entrant call waits on this future, because the lease stores only the outermost call's
@@ -58,7 +60,9 @@ pub(crate) fn poll<T>(
     output: &mut Poll<T>,
 ) -> Poll<Option<LostReason>> {
     let aborts = on_lost == OnLost::Abort;
-    if aborts && let Some(reason) = handle.as_ref().and_then(|handle| handle.inner().loss()) {
+    if let LossWatch::Checked = watch {
+        *watch = LossWatch::New;
+    } else if aborts && let Some(reason) = handle.as_ref().and_then(|handle| handle.inner().loss()) {
         return Poll::Ready(Some(reason));
     }
     if let Some(handle) = handle {

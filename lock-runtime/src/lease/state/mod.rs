@@ -495,16 +495,18 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns the time by which the next holder must renew after a hand-off. Normally this is the
-    /// time of this lease's next renewal. If a renewal is in flight, returns `now`: its reply will
-    /// extend only this lease's deadline, so the next holder needs a renewal of its own.
-    pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
+    /// Returns the deadline that the next holder inherits in a hand-off, and the time by which it
+    /// must renew. Normally that is the time of this lease's next renewal. If a renewal is in
+    /// flight, it is `now`: the reply will extend only this lease's deadline, so the next holder
+    /// needs a renewal of its own.
+    pub(crate) fn schedule_after_hand_off(&self, now: BootInstant) -> (BootInstant, BootInstant) {
         let progress = self.progress.lock();
-        if progress.is_renewing {
+        let next_renewal = if progress.is_renewing {
             now
         } else {
             progress.next_renewal
-        }
+        };
+        (progress.deadline, next_renewal)
     }
 }
 

@@ -243,16 +243,16 @@ async fn a_second_renewal_fits_before_the_deadline() {
     assert!(short.begin_renewal(late));
     short.apply_reply(now(), late, unknown());
     short.end_renewal();
-    assert_eq!(short.next_renewal_after_hand_off(late), late.plus(left / 8));
+    assert_eq!(short.schedule_after_hand_off(late).1, late.plus(left / 8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_handed_off_during_its_renewal_is_renewed_at_once() {
     let lease = lease(&CallOptions::fail());
-    let planned = lease.next_renewal_after_hand_off(now());
+    let planned = lease.schedule_after_hand_off(now()).1;
     assert!(planned > now());
     assert!(lease.begin_renewal(planned));
-    assert_eq!(lease.next_renewal_after_hand_off(now()), now());
+    assert_eq!(lease.schedule_after_hand_off(now()).1, now());
 }
 
 #[tokio::test(start_paused = true)]
