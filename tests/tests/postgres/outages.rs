@@ -203,8 +203,9 @@ async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
     // No release gets through.
     database.sql("CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb RETURN NULL::jsonb");
     database.sql(
-        "CREATE OR REPLACE FUNCTION distributed_lock.try_release(lock_name text, released uuid, lock_namespace text, \
-         must_be_exclusive boolean) RETURNS boolean RETURN false",
+        "CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(INOUT batch text, lock_name text, released uuid, \
+         lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint) LANGUAGE plpgsql \
+         AS 'BEGIN CALL distributed_lock.run(batch); END'",
     );
     proxy.lose_reply_to("\"acquire\"");
     unavailable(&locks).await;

@@ -1,4 +1,4 @@
-//! The statements that run a batch of requests (`sql/requests.sql`), and their parameters.
+//! The two statements that run a batch of requests (`sql/requests.sql`), and their parameters.
 
 use serde::Serialize;
 use tokio_postgres::types::{ToSql, Type};
@@ -6,33 +6,21 @@ use tokio_postgres::types::{ToSql, Type};
 use super::json;
 use super::lock_requests::Request;
 
-/// The statements and their parameter types, indexed by [`Statement`].
-pub(super) const STATEMENTS: [(&str, &[Type]); 4] = {
-    const TEXT: Type = Type::TEXT;
-    [
-        ("CALL distributed_lock.run($1)", &[TEXT]),
-        (
-            "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4, $5::uuid, $6, $7)",
-            &[TEXT, TEXT, TEXT, TEXT, TEXT, TEXT, Type::INT8],
-        ),
-        (
-            "SELECT distributed_lock.acquire_one($1, $2, $3::uuid, $4, $5)",
-            &[TEXT, TEXT, TEXT, TEXT, Type::INT8],
-        ),
-        (
-            "SELECT distributed_lock.release_one($1, $2, $3::uuid, $4)",
-            &[TEXT, TEXT, TEXT, TEXT],
-        ),
-    ]
-};
-
-#[derive(Clone, Copy)]
-pub(super) enum Statement {
-    Run,
-    RunOneLock,
-    AcquireOne,
-    ReleaseOne,
-}
+pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
+    ("CALL distributed_lock.run($1)", &[Type::TEXT]),
+    (
+        "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4, $5::uuid, $6, $7)",
+        &[
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::INT8,
+        ],
+    ),
+];
 
 #[derive(Clone, Default)]
 pub(super) struct Encoded {
@@ -43,7 +31,7 @@ pub(super) struct Encoded {
     /// True if the request is a release. Before the batcher sends a release, it wakes this
     /// process's waiters for that lock, so that their acquires can join the same batch.
     pub(super) is_release: bool,
-    /// The arguments for the fast paths for one lock, if they can run this request:
+    /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
     parameters: Option<(String, String, Option<i64>)>,
 }
@@ -72,8 +60,9 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // Do not use a fast path if the request contains NUL or U+0001. The JSON encoding
-            // escapes both with `json::ESCAPE`, but the fast paths take unescaped text.
+            // Do not use the fast path `run_one_lock` if the request contains NUL or U+0001. The
+            // JSON encoding escapes both with `json::ESCAPE`, but `run_one_lock` takes unescaped
+            // text.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
@@ -106,23 +95,16 @@ impl Batch {
         }
     }
 
-    /// Returns the statement that runs this batch, and its parameters. `is_configured` means that
-    /// the session has run `configure_session`, which the fastest statements need.
-    pub(super) fn statement(&self, is_configured: bool) -> (Statement, Vec<&(dyn ToSql + Sync)>) {
-        let json = &self.json;
-        let Some(([name, released, namespace, acquirer, value], ttl_ms)) = &self.one_lock else {
-            return (Statement::Run, vec![json]);
+    /// Returns the index in [`STATEMENTS`] of the statement that runs this batch, and that
+    /// statement's parameters.
+    pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {
+        let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![&self.json];
+        let Some((texts, ttl_ms)) = &self.one_lock else {
+            return (0, parameters);
         };
-        if is_configured && released.is_none() {
-            (Statement::AcquireOne, vec![json, name, acquirer, value, ttl_ms])
-        } else if is_configured && acquirer.is_none() {
-            (Statement::ReleaseOne, vec![json, name, released, namespace])
-        } else {
-            (
-                Statement::RunOneLock,
-                vec![json, name, released, namespace, acquirer, value, ttl_ms],
-            )
-        }
+        parameters.extend(texts.iter().map(|text| text as &(dyn ToSql + Sync)));
+        parameters.push(ttl_ms);
+        (1, parameters)
     }
 }
 

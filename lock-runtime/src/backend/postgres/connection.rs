@@ -33,7 +33,7 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// process `$1`, or in any process of this database if `$1` is NULL.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
-    AND query ~ '^(CALL|SELECT) distributed_lock[.]' AND query_start < now() - interval '50 ms')";
+    AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
 
 /// Selects three columns: why the server cannot store locks (NULL if it can), whether the schema
 /// exists, and the server process id.
@@ -142,7 +142,7 @@ impl Connection {
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
-            let configured = self.client.batch_execute("SELECT distributed_lock.configure_session()");
+            let configured = self.client.batch_execute("SELECT distributed_lock.configure(false)");
             let (statements, ()) = try_join(try_join_all(prepared), configured).await.map_err(classify)?;
             self.prepared.get_or_init(|| statements);
         }
@@ -169,16 +169,11 @@ impl Connection {
     /// Runs requests in one transaction, and returns their replies. Concurrent calls send their
     /// statements in the order in which their futures are first polled.
     pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
-        let prepared = self.prepared.get();
-        let (statement, parameters) = batch.statement(prepared.is_some());
-        let row = match prepared {
-            Some(statements) => {
-                self.client
-                    .query_one(&statements[statement as usize], &parameters)
-                    .await
-            }
+        let (index, parameters) = batch.statement();
+        let row = match self.prepared.get() {
+            Some(statements) => self.client.query_one(&statements[index], &parameters).await,
             None => {
-                let (text, types) = STATEMENTS[statement as usize];
+                let (text, types) = STATEMENTS[index];
                 let typed: Vec<_> = parameters.into_iter().zip(types.iter().cloned()).collect();
                 self.client.query_typed_one(text, &typed).await
             }

@@ -291,16 +291,11 @@ AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
+  drawn bigint := nextval('fence');
   least_fence bigint := greatest(epoch_us(clock_timestamp()), lowest);
 BEGIN
-  RETURN draw_fence(least_fence);
+  RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
-
--- Advances the sequence to at least `lowest`, and returns its value. The planner inlines it.
-CREATE OR REPLACE FUNCTION distributed_lock.draw_fence(lowest bigint)
-RETURNS bigint LANGUAGE sql
-AS $$ SELECT CASE WHEN nextval('distributed_lock.fence') < lowest
-  THEN setval('distributed_lock.fence', lowest) ELSE currval('distributed_lock.fence') END $$;
 
 -- Grants all of the claim's locks, or none. Returns:
 -- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a

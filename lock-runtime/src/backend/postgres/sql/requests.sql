@@ -19,33 +19,9 @@ BEGIN
   -- notifies holds a server-wide lock while it commits. If the batch's own transaction notified,
   -- such batches could commit only one at a time.
   IF messages <> '' THEN
-    -- The batch is committed, so it must not fail with a lock timeout now.
-    SET LOCAL lock_timeout = 0;
-    PERFORM distributed_lock.send_messages(messages);
+    PERFORM pg_notify('distributed_lock', message::text)
+    FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
-END $$;
-
--- Like `run`, for the callers that are functions and therefore cannot commit. It needs a session
--- that `configure_session` has set up. Use it only for a batch that either notifies nobody or does
--- not wait for the disk, because the commit holds the server-wide lock for notifications.
-CREATE OR REPLACE FUNCTION distributed_lock.run_without_commit(batch text)
-RETURNS text LANGUAGE plpgsql AS $$
-DECLARE
-  replies text := apply(batch::jsonb);
-  messages text := coalesce(current_setting('distributed_lock.messages', true), '');
-BEGIN
-  IF messages <> '' THEN
-    PERFORM send_messages(messages);
-  END IF;
-  RETURN '[' || replies || messages || ']';
-END $$;
-
--- Sends the messages that `notify` has collected.
-CREATE OR REPLACE FUNCTION distributed_lock.send_messages(messages text)
-RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-  PERFORM pg_notify('distributed_lock', message::text)
-  FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
 END $$;
 
 -- Sets the search path and planner options. They apply to the current transaction if `is_local` is
@@ -59,95 +35,8 @@ RETURNS text LANGUAGE sql AS $$
     set_config('distributed_lock.is_configured', 'on', is_local))
 $$;
 
--- Applies all settings to a session that no pooler shares, so that `acquire_one` and `release_one`
--- need not check them in each transaction.
-CREATE OR REPLACE FUNCTION distributed_lock.configure_session() RETURNS text LANGUAGE sql AS $$
-  SELECT concat(distributed_lock.configure(false), set_config('lock_timeout', '1s', false),
-    set_config('default_transaction_isolation', 'read committed', false),
-    set_config('client_min_messages', 'warning', false))
-$$;
-
--- Makes the commit wait for the disk, by turning `synchronous_commit` on if it is off. Also sets
--- `client_min_messages`, so that the client receives warnings: if a commit gives up waiting for a
--- synchronous standby, the server reports that only with a warning.
---
--- Like `skip_flush`, it returns an empty string, so that it can be appended to a reply.
-CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
-  SELECT left(concat(
-    CASE WHEN current_setting('synchronous_commit') = 'off'
-      THEN set_config('synchronous_commit', 'on', true) END,
-    CASE WHEN current_setting('client_min_messages') <> 'warning'
-      THEN set_config('client_min_messages', 'warning', true) END), 0)
-$$;
-
-CREATE OR REPLACE FUNCTION distributed_lock.skip_flush() RETURNS text LANGUAGE sql
-AS $$ SELECT left(set_config('synchronous_commit', 'off', true), 0) $$;
-
--- Deletes the row of a holder and returns true, unless the lease has expired, or the lock has a
--- waiter, a job or a tie. The caller must hold the lock's advisory lock. With `must_be_exclusive`,
--- true also means that the lock is now free.
-CREATE OR REPLACE FUNCTION distributed_lock.try_release(lock_name text, released uuid,
-  lock_namespace text, must_be_exclusive boolean)
-RETURNS boolean LANGUAGE plpgsql AS $$
-BEGIN
-  DELETE FROM holder WHERE ctid = (
-    SELECT ctid FROM holder WHERE name = lock_name AND token = released
-      AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
-    AND (mode = 'exclusive' OR NOT must_be_exclusive)
-    AND NOT EXISTS (SELECT FROM waiters(lock_name))
-    AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name));
-  RETURN FOUND;
-END $$;
-
--- Grants an exclusive lock and returns its fencing token, or NULL if the lock has a holder or a
--- waiter. The caller must hold the lock's advisory lock. `is_free` skips the search for them.
-CREATE OR REPLACE FUNCTION distributed_lock.try_acquire(lock_name text, acquirer uuid,
-  acquirer_value text, lease_ms bigint, is_free boolean, OUT new_fence bigint)
-LANGUAGE plpgsql AS $$
-BEGIN
-  INSERT INTO holder
-  SELECT lock_name, acquirer, acquirer_value, 'exclusive',
-    draw_fence(greatest(epoch_us(started), low)), lease_ms, false, started + from_ms(lease_ms)
-  FROM (SELECT clock_timestamp() AS started,
-    coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
-      0) AS low OFFSET 0) h
-  WHERE CASE WHEN is_free THEN true
-    WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
-    WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
-    -- The lock is free, but insert no row if the two searches above were slow, which suggests
-    -- that they skipped many deleted rows. The request then falls back to `acquire`, which moves
-    -- the horizon past those rows.
-    ELSE NOT is_slow_search(started) END
-  RETURNING fence INTO new_fence;
-END $$;
-
--- `acquire_one` and `release_one` are fast paths of `run` for a batch with one exclusive acquire or
--- one release, in a session that `configure_session` has set up. The other parameters repeat the
--- contents of `batch`.
---
--- The planner inlines them into the client's prepared statement. A `try_*` function cannot be
--- inlined too: its statement needs a snapshot from after the advisory lock was taken.
-CREATE OR REPLACE FUNCTION distributed_lock.acquire_one(batch text, lock_name text, acquirer uuid,
-  acquirer_value text, lease_ms bigint)
-RETURNS text LANGUAGE sql AS $$
-  SELECT coalesce(
-    CASE WHEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN '[[{"fence":'
-      || distributed_lock.try_acquire(lock_name, acquirer, acquirer_value, lease_ms, false)::text
-      || '}]]' || distributed_lock.flush_commit() END,
-    distributed_lock.run_without_commit(batch))
-$$;
-
-CREATE OR REPLACE FUNCTION distributed_lock.release_one(batch text, lock_name text, released uuid,
-  lock_namespace text)
-RETURNS text LANGUAGE sql AS $$
-  SELECT CASE WHEN CASE WHEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name))
-      THEN distributed_lock.try_release(lock_name, released, lock_namespace, false) END
-    THEN '[["done"]]' || distributed_lock.skip_flush()
-    ELSE distributed_lock.run_without_commit(batch) END
-$$;
-
--- A fast path of `run` that works in any session, for a batch with one lock: a release, an
--- exclusive acquire, or both in that order.
+-- A fast path of `run` for a batch with one lock: a release, an exclusive acquire, or both in that
+-- order. Falls back to `run` if the lock has a waiter, job, tie or other holder.
 --
 -- The other parameters repeat the contents of `batch`. Keep the number of expressions low: PL/pgSQL
 -- prepares each one again in every transaction.
@@ -165,23 +54,38 @@ BEGIN
   IF (CASE WHEN current_setting('transaction_isolation') = 'read committed'
     THEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) END)
   THEN
-    IF released IS NULL THEN
-      replies := '[[{"fence":' || try_acquire(lock_name, acquirer, acquirer_value, lease_ms, false)
-        || '}]]' || flush_commit();
-    ELSIF acquirer IS NULL THEN
-      IF try_release(lock_name, released, lock_namespace, false) THEN
-        replies := '[["done"]]' || skip_flush();
-      END IF;
-    ELSIF try_release(lock_name, released, lock_namespace, true) THEN
-      replies := '[["done",{"fence":'
-        || try_acquire(lock_name, acquirer, acquirer_value, lease_ms, true)
-        || '}]]' || flush_commit();
+    IF released IS NOT NULL THEN
+      DELETE FROM holder WHERE ctid = (
+        SELECT ctid FROM holder WHERE name = lock_name AND token = released
+          AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
+        AND (acquirer IS NULL OR mode = 'exclusive')
+        AND NOT EXISTS (SELECT FROM waiters(lock_name))
+        AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name))
+      RETURNING '[["done"]]', CASE WHEN acquirer IS NULL
+        THEN set_config('synchronous_commit', 'off', true) END INTO replies, ignored;
+    END IF;
+    IF acquirer IS NOT NULL AND (released IS NULL OR FOUND) THEN
+      INSERT INTO holder
+      SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false,
+        clock_timestamp() + from_ms(lease_ms)
+      FROM (SELECT clock_timestamp() AS started,
+        coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
+          0) AS low OFFSET 0) h
+      WHERE CASE WHEN released IS NOT NULL THEN true
+        WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
+        WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
+        -- The lock is free, but insert no row if the two searches above were slow, which suggests
+        -- that they skipped many deleted rows. `FOUND` is then false, so the request falls back to
+        -- `run` below, which moves the horizon past those rows.
+        ELSE NOT is_slow_search(started) END
+      RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
+        || '}]]', flush_commit() INTO replies, ignored;
     END IF;
   END IF;
-  IF replies IS NULL THEN
-    CALL distributed_lock.run(batch);
-  ELSE
+  IF FOUND THEN
     batch := replies;
+  ELSE
+    CALL distributed_lock.run(batch);
   END IF;
 END $$;
 
@@ -244,6 +148,15 @@ BEGIN
   END IF;
   RETURN replies;
 END $$;
+
+-- Makes the commit wait for the disk, by turning `synchronous_commit` on if it is off. Also sets
+-- `client_min_messages`, so that the client receives warnings: if a commit gives up waiting for a
+-- synchronous standby, the server reports that only with a warning.
+CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
+  SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off'
+    THEN set_config('synchronous_commit', 'on', true) END,
+    set_config('client_min_messages', 'warning', true))
+$$;
 
 -- Runs a batch of requests. The `SET enable_*` clauses force index scans. Otherwise PostgreSQL
 -- could cache a plan with a sequential scan while the tables are empty, and keep using it when they
@@ -313,7 +226,8 @@ BEGIN
     END CASE;
     replies[i] := reply;
   END LOOP;
-  ignored := CASE WHEN must_flush THEN flush_commit() ELSE skip_flush() END;
+  ignored :=
+    CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
   RETURN to_jsonb(replies);
 END $$;
 
@@ -333,10 +247,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.to_ms(interval)
 RETURNS bigint LANGUAGE sql IMMUTABLE STRICT
 AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
 
--- Uses `date_part`, because `extract` returns a `numeric`, which is slower. A `float8` is exact to
--- the microsecond until the year 2106.
 CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
-AS $$ SELECT (date_part('epoch', $1) * 1e6::float8)::bigint $$;
+AS $$ SELECT (extract(epoch FROM $1) * 1000000)::bigint $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.get_memo(text, text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
