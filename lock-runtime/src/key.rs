@@ -151,7 +151,7 @@ impl Keys {
     }
 
     pub(crate) fn are_several(&self) -> bool {
-        self.all.is_some()
+        self.all().len() > 1
     }
 
     pub(crate) fn contain(&self, name: &str) -> bool {

@@ -330,6 +330,7 @@ impl LockRequest {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
+        self.keys.check()?;
         let options = &self.options;
         let key = self.keys.first().clone();
         let contradicts = [

@@ -133,6 +133,11 @@ async fn a_key_that_is_named_twice_counts_once_and_no_key_is_an_error() {
         let none = locks.lock_all([] as [&str; 0]).acquire().await.unwrap_err();
         assert!(matches!(none, LockError::InvalidKey { .. }), "{none}");
         assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
+        let once = locks
+            .lock_all([] as [&str; 0])
+            .run_once(SOON, async { Ok::<_, ()>(()) });
+        let none = once.await.unwrap_err();
+        assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
         let invalid = both(locks, ["a", ""]).acquire().await.unwrap_err();
         assert!(matches!(invalid, LockError::InvalidKey { .. }), "{invalid}");
     })

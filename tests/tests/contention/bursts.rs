@@ -292,6 +292,7 @@ async fn a_conflict_takes_one_round_trip() {
     let error = locks.lock("theirs").wait(Duration::ZERO).acquire().await.unwrap_err();
     assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
     assert_eq!(proxy.requests_with("lock:theirs"), 1);
+    assert!(!error.to_string().contains("(waited"), "{error}");
 }
 
 #[tokio::test]

@@ -69,10 +69,6 @@ async fn a_call_gets_two_hundred_keys_of_a_cluster() {
         .unwrap_err();
     assert!(error.is_conflict(), "{error}");
     assert_eq!(error.key().unwrap().as_str(), "seat:199");
-    assert!(
-        !error.to_string().contains("(waited"),
-        "a round trip is no wait: {error}"
-    );
     let fence = guard.lease().fence();
     drop(guard);
     let later = keys().map(|key| fixture.another_manager().lock(key).wait(LATE).acquire());
