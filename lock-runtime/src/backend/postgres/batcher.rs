@@ -135,12 +135,15 @@ impl Connector {
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
+                // Ask twice: a busy server may start the statement only after the first answer. A
+                // write that is abandoned then has an unknown outcome, and cannot be retried.
+                let mut was_idle = false;
                 while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
-                    if !is_slow {
-                        sleep(STALL_GRACE).await;
+                    sleep(if is_slow { STALL_TIMEOUT.1 } else { STALL_GRACE }).await;
+                    if was_idle && !is_slow {
                         return connection;
                     }
-                    sleep(STALL_TIMEOUT.1).await;
+                    was_idle = !is_slow;
                 }
             }
             sleep(MIN_STATEMENT_TIMEOUT).await;
