@@ -27,6 +27,25 @@ async fn processes_get_the_lock_in_the_order_in_which_they_came() {
 }
 
 #[tokio::test]
+async fn a_burst_in_one_process_is_served_before_the_later_calls_of_another() {
+    let fixture = Fixture::postgres().await;
+    let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
+    for locks in [fixture.manager(), fixture.another_manager()] {
+        for _ in 0..20 {
+            let call = locks.lock("a").wait(LONG).acquire();
+            calls.push(spawn(async move { call.await.unwrap().fence() }));
+        }
+        until_waiting(fixture.manager(), "a", calls.len() as u64).await;
+        // A call's position is its start, as estimated from the arrival of its request. A busy
+        // machine delays requests, so leave a gap between the bursts.
+        tokio::time::sleep(SECOND).await;
+    }
+    drop(guard);
+    let fences = futures_util::future::try_join_all(calls).await.unwrap();
+    assert!(fences.is_sorted(), "{fences:?}");
+}
+
+#[tokio::test]
 async fn all_killed_waiters_lose_their_positions_together() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
