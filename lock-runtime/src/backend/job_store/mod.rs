@@ -237,7 +237,8 @@ pub struct QueueCounts {
     pub due: u64,
     /// Jobs in [`JobState::Delayed`].
     pub delayed: u64,
-    /// Jobs in [`JobState::Running`].
+    /// Jobs in [`JobState::Running`]. A job counts until the server has its outcome, so this can
+    /// exceed the workers' total concurrency.
     pub running: u64,
     /// Jobs in [`JobState::Unsupported`].
     pub unsupported: u64,
