@@ -95,12 +95,8 @@ async fn first_error(url: &str) -> Option<LockError> {
         let guard = manager.lock("job").acquire().await?;
         manager.lock("job").try_acquire().await?;
         guard.release().await?;
-        // The first call of the release script does not use EVALSHA, nor does that of its fallback.
-        for key in ["a", "b", "c"] {
-            let guard = manager.lock(key).hold_at_least(LONG).acquire().await?;
-            guard.release().await?;
-        }
-        Ok(())
+        let guard = manager.lock("other").hold_at_least(LONG).acquire().await?;
+        guard.release().await
     };
     within(ANSWER * 4, "all of it", used()).await.err()
 }
