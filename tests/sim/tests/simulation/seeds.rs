@@ -27,12 +27,7 @@ fn nothing_goes_wrong_in_any_run() {
     assert!(summary.tally.unavailable > 0, "{summary}");
     assert!(summary.tally.abandoned > 0 && summary.tally.reentered > 0, "{summary}");
     assert!(summary.tally.several > 0 && summary.tally.joined > 0, "{summary}");
-    // Few seeds have a stale write, and any change to the requests changes which ones.
-    let has_stale_write = |seed| run(seed, 1, false).tally.refused > 0;
-    assert!(
-        summary.tally.refused > 0 || (SEEDS..SEEDS + 100).any(has_stale_write),
-        "no stale write was ever tried: {summary}"
-    );
+    assert!(summary.tally.refused > 0, "no stale write was ever tried: {summary}");
     for reason in ["expired", "maxhold"] {
         assert!(summary.tally.lost.contains_key(reason), "{reason}: {summary}");
     }
