@@ -96,6 +96,9 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// Which key was held by another claim at the last refusal, as an index into the claim's keys.
     pub(crate) busy_key: Option<usize>,
+    /// True if the backend refused the last request without adding it to a wait queue, although the
+    /// request asked for that. Redlock and custom stores have no wait queue.
+    was_not_queued: bool,
     /// The order in which a [reservation](super::reservation) acquires the claim's keys, as
     /// indices. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
@@ -116,6 +119,7 @@ impl<'a> Attempt<'a> {
             acquirer,
             caller,
             busy_key: None,
+            was_not_queued: false,
             reserves: Vec::new(),
             latency: Duration::ZERO,
             timeout: REPLY_TIMEOUT,
@@ -145,7 +149,11 @@ impl<'a> Attempt<'a> {
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
-            let acquire = multi_key::acquire(self.acquirer, claim, *request, self.busy_key, &self.reserves, &timeout);
+            // Without a wait queue, start with the first key alone. A call that also asks for its
+            // busy key can take it from a call that has just got the first one. Both fail and swap
+            // roles, and nothing orders them to end that livelock.
+            let busy_key = self.busy_key.filter(|_| !self.was_not_queued);
+            let acquire = multi_key::acquire(self.acquirer, claim, *request, busy_key, &self.reserves, &timeout);
             Box::pin(acquire).await
         } else {
             let timeout = self.timeout.min(until.since(sent));
@@ -162,6 +170,7 @@ impl<'a> Attempt<'a> {
         (self.failing, self.latency) = (None, now.since(sent));
         if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
             self.busy_key = holder.as_ref().map(|holder| holder.key_index);
+            self.was_not_queued = request.queue.is_some() && matches!(reply, Acquired::Busy(_));
             self.compare_permits(claim, holder.as_ref());
         }
         self.acquirer.breaker.record_reply(now);

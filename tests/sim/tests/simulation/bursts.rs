@@ -302,3 +302,42 @@ async fn an_operator_sees_all_calls_of_a_burst_that_is_too_large_for_a_task_each
     };
     poll_until(join_all((0..CALLS).map(call)), inspect).await;
 }
+
+/// Redlock servers, whose host names are their indices.
+struct Group([Remote; 3]);
+
+impl Network for Group {
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
+        self.0[host.trim_start_matches('s').parse::<usize>().unwrap()].connect(host, port)
+    }
+}
+
+/// Without a wait queue on the server, each call could get one key, release it, and so wake the
+/// other call for the same again (a livelock).
+#[tokio::test(start_paused = true)]
+async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other() {
+    fastrand::seed(7);
+    let started = Instant::now();
+    let network = Arc::new(Group(["s0", "s1", "s2"].map(|name| {
+        let mut server = Server::new(name, ServerClock::default());
+        server.start(Duration::ZERO);
+        let (server, rtt) = (Arc::new(Mutex::new(server)), RTT);
+        Remote { server, started, rtt }
+    })));
+    let connect = async || {
+        let builder = LockManager::builder().redlock(["redis://s0", "redis://s1", "redis://s2"]);
+        builder.network(network.clone()).connect().await.unwrap()
+    };
+    let (one, two) = (connect().await, connect().await);
+    let both = async |locks: &LockManager| locks.lock_all(["a", "b"]).wait(RTT * 20).run(async {}).await;
+    for delay in (0..240).step_by(10).map(ms) {
+        let guard = one.lock("b").wait(ms(60_000)).acquire().await.unwrap();
+        let holder = async {
+            sleep(delay).await;
+            guard.release().await?;
+            both(&one).await
+        };
+        let (first, second) = join(holder, both(&two)).await;
+        assert!(first.is_ok() && second.is_ok(), "{delay:?}: {first:?}, {second:?}");
+    }
+}
