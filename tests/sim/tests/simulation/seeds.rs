@@ -10,7 +10,7 @@ pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
 } else {
     1
 };
-const SEEDS: u64 = if SCALE == 1 { 10 } else { 1_000 };
+const SEEDS: u64 = if SCALE == 1 { 20 } else { 1_000 };
 
 #[test]
 fn nothing_goes_wrong_in_any_run() {
