@@ -210,3 +210,17 @@ async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
     })
     .await;
 }
+
+/// Readers overtake a writer until it is in the wait queue. The server is new, so it has not cached
+/// the writer's script.
+#[tokio::test]
+async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() {
+    let fixture = Fixture::redis().await;
+    let (readers, proxy) = (fixture.manager(), Proxy::to(fixture.server().unwrap()));
+    let _reader = job(readers).shared().acquire().await.unwrap();
+    let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
+    // The line ends match the lock's name, and no channel that contains it.
+    proxy.freeze_after_the(2, "\r\nlock:job\r\n");
+    poll_until(job(&writers).acquire(), until_waited_for(readers, "job")).await;
+    assert!(readers.lock("job").shared().try_acquire().await.unwrap().is_none());
+}

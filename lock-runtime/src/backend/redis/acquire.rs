@@ -17,6 +17,7 @@ use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendResult, Claim, Fences, QueueRequest,
 };
+use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 use crate::options::LockMode;
@@ -26,6 +27,8 @@ const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration:
 /// Claims with more keys than this are not merged into one script call with other claims. The
 /// script would block the server for too long.
 const MAX_MERGED_KEYS: usize = 4;
+/// The reply of PTTL for a key without a known expiry.
+const NO_TTL: i64 = -1;
 
 type InFlight = cleanup::InFlight<Connection>;
 
@@ -77,7 +80,7 @@ impl RedisBackend {
                 match connection.filter(Connection::has_native_commands) {
                     Some(connection) => {
                         *in_flight = InFlight::Request(connection.clone());
-                        self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
+                        self.acquire_by_commands(&connection, claim, request, deadline, &mut may_hold_lock)
                             .await?
                     }
                     None => None,
@@ -141,11 +144,11 @@ impl RedisBackend {
         &self,
         connection: &Connection,
         claim: &Claim,
-        ttl: Duration,
+        request: &AcquireRequest,
         deadline: &Deadline,
         may_hold_lock: &mut bool,
     ) -> BackendResult<Option<Acquired>> {
-        let name = claim.name();
+        let (name, ttl) = (claim.name(), request.ttl);
         let acquire = || Operation::SetNx {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
             stream: self.fence_stream(name),
@@ -158,7 +161,7 @@ impl RedisBackend {
             (Some(Ok(Value::BulkString(holder))), _)
                 if reply::without_mark(&holder) != claim.value.text().as_bytes() =>
             {
-                Box::pin(self.read_refusal(connection, name, holder, replies.next(), deadline))
+                Box::pin(self.read_refusal(connection, name, request, holder, replies.next(), deadline))
             }
             (set, _) => {
                 *may_hold_lock = !matches!(set, Some(Err(_)));
@@ -174,6 +177,7 @@ impl RedisBackend {
         &self,
         connection: &Connection,
         name: &str,
+        request: &AcquireRequest,
         holder: Vec<u8>,
         pttl: Option<Result<Value, CommandError>>,
         deadline: &Deadline,
@@ -181,7 +185,10 @@ impl RedisBackend {
         if is_shared(&holder) || reply::without_mark(&holder) != holder {
             self.0.waiter_hints.insert(name);
         }
-        if is_shared(&holder) {
+        // A call that goes on to wait learns the details when it joins the wait queue. Asking for
+        // them first would let readers overtake it for another round trip.
+        let will_wait = request.max_wait > 2 * deadline.runtime().latency.at_least(STALL_TIMEOUT.0);
+        if is_shared(&holder) && !will_wait {
             // A shared lock's value may name a holder that has already left, so look up the oldest
             // current holder.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
@@ -189,6 +196,7 @@ impl RedisBackend {
         }
         let pttl = match pttl {
             Some(pttl) => pttl,
+            None if will_wait => Ok(Value::Int(NO_TTL)),
             None => connection.run_command(cmd("PTTL").arg(name), deadline).await,
         };
         let pttl = match pttl {

@@ -285,8 +285,6 @@ impl Backend for RedisBackend {
             let deadline = self.deadline(timeout)?;
             let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
             let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-            // Always send this short script's source, to avoid a retry after NOSCRIPT.
-            let script = script.always_with_source();
             self.0.topology.run(name, &script, None, &deadline).await.map(drop)
         })
     }

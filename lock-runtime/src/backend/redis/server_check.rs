@@ -102,24 +102,22 @@ impl HealthChecked {
         // `touch` tests the server by running the renewal script on `keys`. It does not use PING,
         // because a restricted Redis user may not be allowed to. It passes "" as each lock's value,
         // which matches no holder, so the script renews nothing.
-        let touch = |keys: &[String]| {
-            let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
-            send(connection, request.with_source())
-        };
+        let touch = |keys: &[String]| RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
         let is_single = self.is_sharded.is_some();
         let probes = (is_single && !self.is_operator).then(|| check_scripts_reach_all_keys(&server, names, connection));
         let (first, last, both, probed, info, clock) = tokio::join!(
             biased;
-            touch(&slots[..1]),
-            touch(&slots[1..]),
-            OptionFuture::from(is_single.then(|| touch(&slots))),
+            send(connection, touch(&slots[..1]).with_source()),
+            // Use EVALSHA once, so that `connect` reports it if the user lacks that permission.
+            send(connection, touch(&slots[1..]).into_command()),
+            OptionFuture::from(is_single.then(|| send(connection, touch(&slots).with_source()))),
             OptionFuture::from(probes),
             server_info(connection),
             clock_difference(connection),
         );
         for reply in [first, last] {
             match reply {
-                Ok(_) => {}
+                Ok(_) | Err(CommandError::NoScript) => {}
                 // A cluster node may reply that the slot is on another node or unassigned. That is
                 // fine: the reply shows that the node is reachable.
                 Err(CommandError::Moved(_) | CommandError::Ask(_) | CommandError::Unavailable(_)) if !is_single => {}

@@ -14,7 +14,7 @@ use super::connection_pool::ConnectionsShared;
 use super::endpoint::Opened;
 use super::error::{CLUSTER_NODE, classify, code, is_forbidden, no_reply};
 use super::native_commands::NativeCommands;
-use super::script::{Merge, ScriptCall};
+use super::script::{Merge, ScriptCall, SentScripts};
 use crate::backend::backlog::{Sheddable, overloaded};
 use crate::backend::{Applied, BackendError};
 use crate::background::clock::BootInstant;
@@ -44,6 +44,7 @@ pub(crate) struct ConnectionState {
     /// The pool that owns this connection and replaces it when it dies.
     connections: Weak<ConnectionsShared>,
     native_commands: Option<NativeCommands>,
+    sent_scripts: SentScripts,
     in_flight: AtomicUsize,
     /// The number of replies delivered to callers.
     replies: AtomicU64,
@@ -68,6 +69,7 @@ impl Connection {
             opened_at: connections.now(),
             connections: Arc::downgrade(connections),
             native_commands,
+            sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
             replies: AtomicU64::new(0),
             latency: Latency::default(),
@@ -129,17 +131,22 @@ impl Connection {
         self.state.opened.driver.strong_count() > 0
     }
 
-    /// Runs a script by its hash. If the server has not cached the script (after a restart, a
-    /// failover or SCRIPT FLUSH), the call is sent again with the source.
+    /// Runs a script by its hash, or by its source if the server replies NOSCRIPT.
+    ///
+    /// The first call of a script on this connection sends the source at once. After a restart or a
+    /// failover it would otherwise take two round trips, and later calls could overtake it.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        let again = match self.send(call.by_hash(), call.merge, call.sheddable, deadline).await {
-            Err(CommandError::NoScript) => call.with_source(),
-            // The batcher may have merged this call with others, and one forbidden key fails them
-            // all. Retry this call alone.
-            Err(CommandError::Other(failure)) if call.merge.is_some() && is_forbidden(&failure) => call.with_source(),
-            reply => return reply,
-        };
-        Box::pin(self.send(&again, None, call.sheddable, deadline)).await
+        if !self.state.sent_scripts.insert(call) {
+            match self.send(call.by_hash(), call.merge, call.sheddable, deadline).await {
+                Err(CommandError::NoScript) => {}
+                // The batcher may have merged this call with others, and one forbidden key fails
+                // them all. Retry this call alone.
+                Err(CommandError::Other(failure)) if call.merge.is_some() && is_forbidden(&failure) => {}
+                reply => return reply,
+            }
+        }
+        let with_source = call.with_source();
+        Box::pin(self.send(&with_source, None, call.sheddable, deadline)).await
     }
 
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {

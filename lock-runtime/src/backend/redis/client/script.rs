@@ -1,7 +1,8 @@
-//! Lua script calls. A call sends the script's hash, and falls back to the source if the server
-//! does not know the script.
+//! Lua script calls. A call sends the script's hash, or its source if the server may not know the
+//! script.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use redis::{Cmd, Script, ToRedisArgs, cmd};
 
@@ -14,6 +15,24 @@ pub(crate) static DELETE_IF_EQUAL: LuaScript = LuaScript::new(include_str!("dele
 pub(crate) struct LuaScript {
     text: &'static str,
     script: OnceLock<Script>,
+    /// The script's bit in [`SentScripts`].
+    bit: OnceLock<u64>,
+}
+
+/// The scripts whose source has been sent on a connection. This is only a hint: if it is wrong, the
+/// server replies NOSCRIPT.
+#[derive(Default)]
+pub(super) struct SentScripts(AtomicU64);
+
+impl SentScripts {
+    /// Adds the script of `call`. Returns true if it was not in the set.
+    pub(super) fn insert(&self, call: &ScriptCall) -> bool {
+        static SCRIPTS: AtomicU32 = AtomicU32::new(0);
+        let next_bit = || 1_u64.rotate_left(SCRIPTS.fetch_add(1, Ordering::Relaxed));
+        let bit = *call.script.bit.get_or_init(next_bit);
+        // Load first, so that threads do not contend for the cache line on every call.
+        self.0.load(Ordering::Relaxed) & bit == 0 && self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
+    }
 }
 
 pub(crate) struct ScriptCall {
@@ -41,6 +60,7 @@ impl LuaScript {
         Self {
             text,
             script: OnceLock::new(),
+            bit: OnceLock::new(),
         }
     }
 
@@ -88,13 +108,6 @@ impl ScriptCall {
 
     pub(crate) fn by_hash(&self) -> &Cmd {
         &self.by_hash
-    }
-
-    /// Makes the call send the script's source instead of its hash. This saves a round trip if the
-    /// server has not cached the script.
-    pub(crate) fn always_with_source(mut self) -> Self {
-        self.by_hash = self.with_source();
-        self
     }
 
     pub(crate) fn into_command(self) -> Cmd {
