@@ -13,9 +13,13 @@ mod wait_queue;
 pub(crate) mod wait_queues;
 pub(crate) mod waiter;
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
@@ -125,7 +129,7 @@ impl Acquirer {
         // queue behind it.
         let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
-        let position = match position {
+        let mut position = match position {
             Some(position) if !position.tries_itself => {
                 drop(first_request);
                 return position.wait().await;
@@ -137,10 +141,16 @@ impl Acquirer {
             .flatten()
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
-            None => match self.try_acquire(keys, options, (started, entered), telemetry()).await {
-                Ok(handle) => return Ok(handle),
-                Err(not_granted) => not_granted,
-            },
+            None => {
+                let first_try = pin!(self.try_acquire(keys, options, (started, entered), telemetry()));
+                // If this request is slow, the acquire task takes over and may get the lock first.
+                let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
+                match select(first_try, outcome).await {
+                    Either::Left((Ok(handle), _)) => return Ok(handle),
+                    Either::Left((Err(not_granted), _)) => not_granted,
+                    Either::Right((outcome, _)) => return outcome,
+                }
+            }
         };
         drop(first_request);
         // A call that does not wait has only spent a round trip, which is not reported as a wait.

@@ -34,8 +34,8 @@ use crate::options::{Caller, LockMode};
 /// The initial ttl of a lock that a release passes to a waiting process, not counting server
 /// latency. It is short, because the waiter may have died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the acquire task waits for a slow caller before it serves the other waiters. For
-/// example, the first waiter sends its own request, and its future may no longer be polled.
+/// How long the acquire task waits for a slow caller, such as the first waiter while it sends its
+/// own request.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
@@ -104,13 +104,13 @@ impl AcquireTask {
         }
     }
 
-    /// Waits while the first waiter sends its own acquire request. After a timeout, removes that
-    /// waiter from the queue until it rejoins. Otherwise a caller that stops polling its future
-    /// would block all waiters behind it.
+    /// Waits while the first waiter sends its own acquire request. After a timeout, this task sends
+    /// requests too, so that a hanging or failing request does not block the queue. The waiter
+    /// keeps its position.
     async fn wait_for_first_try(&self) {
         let patience = self.acquirer.background().latency.at_least(CALLER_TIMEOUT);
         if !self.wait_for_change(patience).await {
-            drop(self.with_queue(WaitQueue::skip_first));
+            self.with_queue(WaitQueue::take_over);
         }
     }
 

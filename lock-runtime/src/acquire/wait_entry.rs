@@ -1,8 +1,11 @@
 //! A caller's entry in the wait queue of its key: joining, waiting and leaving.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
 use crate::acquire::wait_queue::{WaitQueue, Wake};
@@ -126,12 +129,19 @@ impl<'a> WaitEntry<'a> {
     }
 
     async fn outcome_until(&mut self, limit: BootInstant) -> Option<Outcome> {
-        let receiver = self.outcome.as_mut()?;
-        let outcome = self.acquirer.background().timeout_at(limit, receiver).await.ok()?;
-        self.outcome = None;
+        let (background, outcome) = (self.acquirer.background(), poll_fn(|cx| self.poll_outcome(cx)));
+        background.timeout_at(limit, outcome).await.ok()
+    }
+
+    /// Polls for the lease or the error that the acquire task or a hand-off sends to this caller.
+    pub(super) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Outcome> {
         // Receiving cannot fail, because `self.waiter` keeps the sender alive until it has sent the
         // outcome.
-        outcome.ok()
+        let Some(Poll::Ready(Ok(outcome))) = self.outcome.as_mut().map(|receiver| receiver.poll_unpin(cx)) else {
+            return Poll::Pending;
+        };
+        self.outcome = None;
+        Poll::Ready(outcome)
     }
 
     fn with_queue<T: Default>(&self, change: impl FnOnce(&mut WaitQueue) -> T) -> T {

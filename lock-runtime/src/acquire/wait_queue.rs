@@ -143,22 +143,18 @@ impl WaitQueue {
     /// Records that `waiter` has stopped sending its own requests. The acquire task sends them from
     /// now on.
     pub(super) fn end_first_try(&mut self, waiter: &Arc<Waiter>) -> Wake {
-        if self.index_of(waiter) == Some(0) {
+        if !waiter.is_plain() {
+            // A shared, semaphore or multi-key call is not in the queue yet: it joins only after
+            // its own attempt. A later call may finish its attempt sooner, so insert this call by
+            // its start time instead of appending it.
+            let is_earlier = |other: &Arc<Waiter>| other.started <= waiter.started;
+            let index = self.waiters.iter().rposition(is_earlier).map_or(0, |index| index + 1);
+            self.waiters.insert(index, Arc::clone(waiter));
+        } else if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
             self.first_tries = false;
         } else {
-            let index = if waiter.is_plain() {
-                // This waiter was first, but `skip_first` removed it for being slow. Put it back at
-                // index 0, or at index 1 if the current first waiter is still sending its own
-                // request (`first_tries`).
-                usize::from(self.first_tries)
-            } else {
-                // A shared, semaphore or multi-key call is not in the queue yet: it joins only
-                // after its own attempt. A later call may finish its attempt sooner, so insert this
-                // call by its start time instead of appending it.
-                let is_earlier = |other: &Arc<Waiter>| other.started <= waiter.started;
-                self.waiters.iter().rposition(is_earlier).map_or(0, |index| index + 1)
-            };
-            self.waiters.insert(index, Arc::clone(waiter));
+            // The acquire task has taken over, and has already served this waiter.
+            return Wake::Nobody;
         }
         self.wake_if(true)
     }
@@ -220,10 +216,10 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it is still sending its own request (`first_tries`), so that a
-    /// slow caller cannot block the others. That waiter rejoins the queue in `end_first_try`.
-    pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
-        std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
+    /// Lets the acquire task serve the first waiter, although that waiter's own request has not
+    /// ended. The waiter uses whichever grant comes first.
+    pub(super) fn take_over(&mut self) {
+        self.first_tries = false;
     }
 
     /// Selects up to `room` waiters, other than `except`, for one batch of acquire requests. They

@@ -13,7 +13,7 @@ use crate::backend::{Acquired, Fences, Released};
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, ms};
+use crate::manager::mock_backend::{AT_ONCE, MockBackend, ms};
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
 
@@ -221,26 +221,35 @@ async fn nobody_else_asks_for_100_ms_while_the_first_caller_does() {
     callers.iter().for_each(JoinHandle::abort);
 }
 
+/// Its own reply comes after the grant to the acquire task, or never.
 #[tokio::test(start_paused = true)]
-async fn a_first_caller_that_is_not_polled_blocks_no_other_caller() {
+async fn a_first_caller_with_a_slow_reply_keeps_its_position() {
+    for delay in [ms(150), LONG] {
+        let replies = [(delay, Ok(BUSY)), (ms(10), Ok(granted(70))), (ms(10), Ok(granted(80)))];
+        let (_, manager) = MockBackend::default()
+            .acquires(replies)
+            .releases([(AT_ONCE, Ok(Released::Done))])
+            .manager();
+        let fence = async || acquire(&manager, &options()).await.unwrap().inner().fence.get();
+        let fences = timeout(ms(140), join_all([fence(), fence()])).await.unwrap();
+        assert_eq!(fences, [70, 80]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_caller_that_is_polled_late_keeps_its_position() {
     let replies = [(ms(5), Ok(BUSY)), (ms(10), Ok(granted(70))), (ms(10), Ok(granted(80)))];
-    let (backend, manager) = MockBackend::default()
+    let (_, manager) = MockBackend::default()
         .acquires(replies)
         .releases([(AT_ONCE, Ok(Released::Done))])
         .manager();
-    let not_polled = options();
-    let mut not_polled = Box::pin(acquire(&manager, &not_polled));
-    assert!(futures_util::poll!(not_polled.as_mut()).is_pending());
-    let second = timeout(ms(200), acquire(&manager, &options())).await.unwrap().unwrap();
-    assert_eq!(second.inner().fence.get(), 70);
-    drop(second);
-    let first = not_polled.await.unwrap();
-    assert_eq!(first.inner().fence.get(), 80, "{:?}", backend.requests());
-    let releases = backend.requests();
-    assert!(
-        matches!(releases[..], [.., Request::Release(_), Request::Acquire(_)]),
-        "{releases:?}"
-    );
+    let fence = async || acquire(&manager, &options()).await.unwrap().inner().fence.get();
+    let (mut first, mut second) = (Box::pin(fence()), Box::pin(fence()));
+    assert!(futures_util::poll!(first.as_mut()).is_pending());
+    assert!(timeout(ms(200), second.as_mut()).await.is_err());
+    assert_eq!((first.await, second.await), (70, 80));
+    sleep(ms(1)).await;
+    assert!(manager.acquirer(&Key::from("k")).unwrap().waiters.is_empty());
 }
 
 /// Panics when it is told of a lock that was waited for.
