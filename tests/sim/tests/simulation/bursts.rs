@@ -312,10 +312,8 @@ impl Network for Group {
     }
 }
 
-/// Without a wait queue on the server, each call could get one key, release it, and so wake the
-/// other call for the same again (a livelock).
-#[tokio::test(start_paused = true)]
-async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other() {
+/// Managers that share three Redlock servers.
+async fn redlock_managers<const N: usize>() -> [LockManager; N] {
     fastrand::seed(7);
     let started = Instant::now();
     let network = Arc::new(Group(["s0", "s1", "s2"].map(|name| {
@@ -324,11 +322,18 @@ async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other(
         let (server, rtt) = (Arc::new(Mutex::new(server)), RTT);
         Remote { server, started, rtt }
     })));
-    let connect = async || {
+    let connect = async |_| {
         let builder = LockManager::builder().redlock(["redis://s0", "redis://s1", "redis://s2"]);
         builder.network(network.clone()).connect().await.unwrap()
     };
-    let (one, two) = (connect().await, connect().await);
+    join_all((0..N).map(connect)).await.try_into().unwrap()
+}
+
+/// Without a wait queue on the server, each call could get one key, release it, and so wake the
+/// other call for the same again (a livelock).
+#[tokio::test(start_paused = true)]
+async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other() {
+    let [one, two] = redlock_managers().await;
     let both = async |locks: &LockManager| locks.lock_all(["a", "b"]).wait(RTT * 20).run(async {}).await;
     for delay in (0..240).step_by(10).map(ms) {
         let guard = one.lock("b").wait(ms(60_000)).acquire().await.unwrap();
@@ -339,5 +344,27 @@ async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other(
         };
         let (first, second) = join(holder, both(&two)).await;
         assert!(first.is_ok() && second.is_ok(), "{delay:?}: {first:?}, {second:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_for_overlapping_keys_on_redlock_do_not_keep_refusing_each_other() {
+    let managers: [_; 3] = redlock_managers().await;
+    for key_sets in [
+        ["a b", "b c", "a c"],
+        ["a x y", "b x y", "c x y"],
+        ["a x y", "b y z", "c x z"],
+    ] {
+        for delay in [0, 10, 30, 50].map(ms) {
+            let call = async |((locks, keys), index): ((&LockManager, &str), u32)| {
+                sleep(delay * index).await;
+                locks.lock_all(keys.split(' ')).wait(RTT * 20).run(async {}).await
+            };
+            let results = join_all(managers.iter().zip(key_sets).zip(0..).map(call)).await;
+            assert!(
+                results.iter().all(Result::is_ok),
+                "{key_sets:?}, {delay:?}: {results:?}"
+            );
+        }
     }
 }
