@@ -144,11 +144,12 @@ impl Acquirer {
             None => {
                 let first_try = pin!(self.try_acquire(keys, options, (started, entered), telemetry()));
                 // If this request is slow, the acquire task takes over and may get the lock first.
+                // Prefer its outcome: if both are ready, the caller's own reply is the older one.
                 let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
-                match select(first_try, outcome).await {
-                    Either::Left((Ok(handle), _)) => return Ok(handle),
-                    Either::Left((Err(not_granted), _)) => not_granted,
-                    Either::Right((outcome, _)) => return outcome,
+                match select(outcome, first_try).await {
+                    Either::Left((outcome, _)) => return outcome,
+                    Either::Right((Ok(handle), _)) => return Ok(handle),
+                    Either::Right((Err(not_granted), _)) => not_granted,
                 }
             }
         };

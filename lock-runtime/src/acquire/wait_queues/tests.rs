@@ -243,8 +243,12 @@ async fn a_first_caller_that_is_polled_late_keeps_its_position() {
         .acquires(replies)
         .releases([(AT_ONCE, Ok(Released::Done))])
         .manager();
-    let fence = async || acquire(&manager, &options()).await.unwrap().inner().fence.get();
-    let (mut first, mut second) = (Box::pin(fence()), Box::pin(fence()));
+    let fence = async |wait| {
+        let lease = acquire(&manager, &options().wait(wait)).await.unwrap();
+        lease.inner().fence.get()
+    };
+    // The first caller is granted the lock within its wait, but is polled only after that.
+    let (mut first, mut second) = (Box::pin(fence(ms(150))), Box::pin(fence(LONG)));
     assert!(futures_util::poll!(first.as_mut()).is_pending());
     assert!(timeout(ms(200), second.as_mut()).await.is_err());
     assert_eq!((first.await, second.await), (70, 80));
