@@ -224,3 +224,20 @@ async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() 
     poll_until(job(&writers).acquire(), until_waited_for(readers, "job")).await;
     assert!(readers.lock("job").shared().try_acquire().await.unwrap().is_none());
 }
+
+/// The value of a shared lock names its first reader, also after that reader has left.
+#[tokio::test]
+async fn a_conflict_behind_a_waiting_writer_names_no_reader_that_has_left() {
+    let fixture = Fixture::redis().await;
+    let gone = fixture.builder().owner("gone").connect().await.unwrap();
+    let first = job(&gone).shared().acquire().await.unwrap();
+    let _second = job(fixture.manager()).shared().acquire().await.unwrap();
+    first.release().await.unwrap();
+    let proxy = Proxy::to(fixture.server().unwrap());
+    let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
+    proxy.set_rtt(ms(80));
+    let _patient = crate::support::ask(job(&writers));
+    // It times out between the first and the second reply to the other writer.
+    let error = job(&writers).wait(ms(120)).acquire().await.unwrap_err();
+    assert!(!error.to_string().contains("gone"), "{error}");
+}

@@ -27,8 +27,6 @@ const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration:
 /// Claims with more keys than this are not merged into one script call with other claims. The
 /// script would block the server for too long.
 const MAX_MERGED_KEYS: usize = 4;
-/// The reply of PTTL for a key without a known expiry.
-const NO_TTL: i64 = -1;
 
 type InFlight = cleanup::InFlight<Connection>;
 
@@ -185,10 +183,12 @@ impl RedisBackend {
         if is_shared(&holder) || reply::without_mark(&holder) != holder {
             self.0.waiter_hints.insert(name);
         }
-        // A call that goes on to wait learns the details when it joins the wait queue. Asking for
-        // them first would let readers overtake it for another round trip.
-        let will_wait = request.max_wait > 2 * deadline.runtime().latency.at_least(STALL_TIMEOUT.0);
-        if is_shared(&holder) && !will_wait {
+        if is_shared(&holder) {
+            // A call that goes on to wait learns the holder when it joins the wait queue. Asking
+            // for it first would let readers overtake the call for another round trip.
+            if request.max_wait > 2 * deadline.runtime().latency.at_least(STALL_TIMEOUT.0) {
+                return Ok(Some(Acquired::Busy(None)));
+            }
             // A shared lock's value may name a holder that has already left, so look up the oldest
             // current holder.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
@@ -196,7 +196,6 @@ impl RedisBackend {
         }
         let pttl = match pttl {
             Some(pttl) => pttl,
-            None if will_wait => Ok(Value::Int(NO_TTL)),
             None => connection.run_command(cmd("PTTL").arg(name), deadline).await,
         };
         let pttl = match pttl {
