@@ -147,8 +147,10 @@ impl Acquirer {
                 // Prefer its outcome: if both are ready, the caller's own reply is the older one.
                 let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
                 match select(outcome, first_try).await {
-                    Either::Left((outcome, _)) => return outcome,
-                    Either::Right((Ok(handle), _)) => return Ok(handle),
+                    Either::Left((Ok(handle), _)) | Either::Right((Ok(handle), _)) => return Ok(handle),
+                    // Let the request finish, so that a shutdown waits for it and for the release
+                    // of a late grant.
+                    Either::Left((Err(error), first_try)) => return first_try.await.map_err(|_| error),
                     Either::Right((Err(not_granted), _)) => not_granted,
                 }
             }

@@ -248,10 +248,10 @@ async fn a_first_caller_that_is_polled_late_keeps_its_position() {
         lease.inner().fence.get()
     };
     // The first caller is granted the lock within its wait, but is polled only after that.
-    let (mut first, mut second) = (Box::pin(fence(ms(150))), Box::pin(fence(LONG)));
+    let mut first = Box::pin(fence(ms(150)));
     assert!(futures_util::poll!(first.as_mut()).is_pending());
-    assert!(timeout(ms(200), second.as_mut()).await.is_err());
-    assert_eq!((first.await, second.await), (70, 80));
+    let (second, ()) = tokio::join!(fence(LONG), sleep(ms(200)));
+    assert_eq!((first.await, second), (70, 80));
     sleep(ms(1)).await;
     assert!(manager.acquirer(&Key::from("k")).unwrap().waiters.is_empty());
 }
