@@ -53,6 +53,9 @@ async fn a_thousand_that_give_up_at_once_do_so_on_time_and_leave_nothing_behind(
         let wait = Duration::from_secs(2);
         let calls = (0..1000).map(|_| in_vain(job(&locks), wait));
         futures_util::future::join_all(calls).await;
+        // The process leaves the server's wait queue in the background. Until then, a release would
+        // grant it the lock.
+        until_they_wait(&fixture, 0).await;
         guard.release().await.unwrap();
         assert!(soon("a look", locks.inspect("job")).await.unwrap().is_none());
         if let Some(server) = fixture.server() {
