@@ -178,8 +178,7 @@ async fn a_thousand_guards_dropped_at_once_release() {
         guards.push(manager.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
     }
     drop(guards);
-    // A thousand releases take seconds on a busy machine. The ttl is far longer than this limit.
-    eventually("all are free", LATE, async || {
+    eventually("all are free", SOON, async || {
         server.cli(&["KEYS", "lock:job*"]).is_empty()
     })
     .await;
