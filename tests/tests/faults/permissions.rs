@@ -201,6 +201,32 @@ async fn the_error_about_a_missing_permission_names_all_that_are_needed() {
 }
 
 #[tokio::test]
+async fn a_user_who_lacks_one_command_of_the_wait_queue_leaves_no_lock_behind() {
+    let without = async |command: &str| {
+        let (server, admin) = redis().await;
+        let rules = ["~*", "&*", "+@all", &format!("-{command}")].map(str::to_owned);
+        server.user("locker", "secret", &rules);
+        let locks = LockManager::connect(server.url_with("locker:secret@", ""))
+            .await
+            .unwrap();
+        let holder = admin.lock("job").ttl(LONG).acquire().await.unwrap();
+        let poll = Duration::from_millis(20);
+        let mut call = spawn(locks.lock("job").ttl(LONG).wait(LONG).backoff(poll, poll).run(async {}));
+        tokio::time::timeout(poll * 25, &mut call)
+            .await
+            .expect_err("the lock is held");
+        holder.release().await.unwrap();
+        within(LATE, command, call).await.unwrap().unwrap();
+        assert_eq!(server.get("lock:job"), None, "without {command}");
+        let is_eternal = |key: &&String| key.contains(":waiters:") && server.cli(&["PTTL", key]) == "-1";
+        assert_eq!(server.keys().iter().find(is_eternal), None, "without {command}");
+    };
+    for command in LINE.into_iter().chain(["PEXPIRE"]) {
+        without(command).await;
+    }
+}
+
+#[tokio::test]
 async fn a_user_with_the_least_permissions_may_acquire_renew_and_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;

@@ -19,9 +19,10 @@ waiter.since = now - waited_ms
 if held and not string.find(held, string.match(value, '^%S*'), 1, true)
   and redis.pcall('LINDEX', lock.queue, '0') == false
 then
-  local joined = redis.pcall('RPUSH', lock.queue, format_position(waiter, value, waiter.since, now))
+  local entry = format_position(waiter, value, waiter.since, now)
+  local joined = redis.pcall('RPUSH', lock.queue, entry)
   if type(joined) == 'number' then
-    redis.call('PEXPIRE', lock.queue, 2 * waiter.valid_ms)
+    keep_entry(lock, entry, 2 * waiter.valid_ms)
   end
   mark(lock.name, held)
   return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}
@@ -39,7 +40,7 @@ if not (held or gap_ms) or queues.is_own(held) then
     -- The claim already holds the lock, so the SET below must succeed even if the server is out of
     -- memory. Redis ignores its memory limit after a script's first write, so write with PEXPIRE
     -- first.
-    redis.call('PEXPIRE', lock.name, ttl_ms)
+    redis.pcall('PEXPIRE', lock.name, ttl_ms)
   end
   local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)
   if type(done) == 'table' and done.err then

@@ -39,6 +39,14 @@ local function parse_position(text, now)
   }
 end
 
+-- Sets the ttl of a wait queue that `entry` has joined. If the user lacks that permission, removes
+-- the entry again, because the queue would never expire. The waiter then polls.
+local function keep_entry(lock, entry, ms)
+  if type(redis.pcall('PEXPIRE', lock.queue, ms)) == 'table' then
+    redis.pcall('LREM', lock.queue, '1', entry)
+  end
+end
+
 local function notify(position, fence)
   redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
 end
@@ -138,14 +146,6 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Ensures that the wait queue lives for at least `ms`. If its ttl is shorter, it is set to twice
-  -- `ms`, so that later calls need not write.
-  local function keep_queue(lock, ms)
-    if redis.call('PTTL', lock.queue) < ms then
-      redis.call('PEXPIRE', lock.queue, 2 * ms)
-    end
-  end
-
   -- Adds this claim to the wait queue, or updates its entry. A new entry is inserted before the
   -- first entry for which `is_behind` returns true.
   function queues.join(lock, waiter, is_behind)
@@ -167,8 +167,11 @@ local function wait_queues(value, now)
     if not own and type(joined) ~= 'number' then
       joined = redis.pcall('RPUSH', lock.queue, text)
     end
-    if not (type(joined) == 'table' and joined.err) then
-      keep_queue(lock, tonumber(waiter.valid_ms))
+    -- The wait queue must outlive the entry. Double the time, so that later calls need not write.
+    if not (type(joined) == 'table' and joined.err)
+      and redis.call('PTTL', lock.queue) < tonumber(waiter.valid_ms)
+    then
+      keep_entry(lock, text, 2 * waiter.valid_ms)
     end
   end
 
@@ -267,7 +270,8 @@ local function wait_queues(value, now)
   -- lock and announces that on `channel`, for subscribers that are not in the wait queue.
   function queues.pass_on(lock, channel)
     local next, gap_ms = queues.grant_next(lock)
-    if is_own(next) then
+    -- A claim has several entries if its Redis user may append to the wait queue but not search it.
+    while is_own(next) do
       next, gap_ms = queues.grant_next(lock)
     end
     if not next then
