@@ -6,7 +6,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
-use crate::acquire::{Acquirer, multi_key};
+use crate::acquire::Acquirer;
+use crate::acquire::multi_key::{self, Rounds};
 use crate::backend::{
     AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, OwnerToken, REPLY_TIMEOUT,
 };
@@ -96,9 +97,8 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// Which key was held by another claim at the last refusal, as an index into the claim's keys.
     pub(crate) busy_key: Option<usize>,
-    /// True if the backend refused the last request without adding it to a wait queue, although the
-    /// request asked for that. Redlock and custom stores have no wait queue.
-    was_not_queued: bool,
+    /// The keys at which the rounds of a multi-key request end.
+    rounds: Rounds,
     /// The order in which a [reservation](super::reservation) acquires the claim's keys, as
     /// indices. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
@@ -119,12 +119,19 @@ impl<'a> Attempt<'a> {
             acquirer,
             caller,
             busy_key: None,
-            was_not_queued: false,
+            rounds: Rounds::default(),
             reserves: Vec::new(),
             latency: Duration::ZERO,
             timeout: REPLY_TIMEOUT,
             failing: None,
         }
+    }
+
+    /// Continues after another attempt of the same call, which found the key at this index held.
+    pub(crate) fn after_refusal(mut self, busy_key: Option<usize>) -> Self {
+        self.busy_key = busy_key;
+        self.rounds.record_refusal(busy_key, false);
+        self
     }
 
     /// Sends one request, or several for a multi-key claim. Times out at `until` at the latest.
@@ -149,11 +156,7 @@ impl<'a> Attempt<'a> {
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
-            // Without a wait queue, start with the first key alone. A call that also asks for its
-            // busy key can take it from a call that has just got the first one. Both fail and swap
-            // roles, and nothing orders them to end that livelock.
-            let busy_key = self.busy_key.filter(|_| !self.was_not_queued);
-            let acquire = multi_key::acquire(self.acquirer, claim, *request, busy_key, &self.reserves, &timeout);
+            let acquire = multi_key::acquire(self.acquirer, claim, *request, &self.rounds, &self.reserves, &timeout);
             Box::pin(acquire).await
         } else {
             let timeout = self.timeout.min(until.since(sent));
@@ -169,8 +172,12 @@ impl<'a> Attempt<'a> {
         })?;
         (self.failing, self.latency) = (None, now.since(sent));
         if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
-            self.busy_key = holder.as_ref().map(|holder| holder.key_index);
-            self.was_not_queued = request.queue.is_some() && matches!(reply, Acquired::Busy(_));
+            let busy_key = holder.as_ref().map(|holder| holder.key_index);
+            self.busy_key = busy_key;
+            if claim.keys.are_several() {
+                let has_no_queue = request.queue.is_some() && matches!(reply, Acquired::Busy(_));
+                self.rounds.record_refusal(busy_key, has_no_queue);
+            }
             self.compare_permits(claim, holder.as_ref());
         }
         self.acquirer.breaker.record_reply(now);

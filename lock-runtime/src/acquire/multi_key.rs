@@ -31,20 +31,67 @@ impl Drop for Taken<'_> {
     }
 }
 
+/// Splits the requests of a claim into rounds. The requests of a round run in parallel, and a round
+/// starts only if the one before was granted. With a single round, two competing claims could each
+/// get some of the keys, and both would fail.
+#[derive(Default)]
+pub(super) struct Rounds {
+    /// The indices of the keys that have blocked the claim, the most recent one last.
+    busy_keys: Vec<usize>,
+    /// True if the backend refused the last request without adding it to a wait queue, although the
+    /// request asked for that. Redlock and custom stores have no wait queue.
+    has_no_queue: bool,
+}
+
+impl Rounds {
+    /// Limits the rounds of a request, because the lease's ttl counts from the first one.
+    const MAX_BUSY_KEYS: usize = 4;
+
+    pub(super) fn record_refusal(&mut self, busy_key: Option<usize>, has_no_queue: bool) {
+        self.has_no_queue = has_no_queue;
+        self.busy_keys.retain(|key| Some(*key) != busy_key);
+        self.busy_keys.extend(busy_key);
+        if self.busy_keys.len() > Self::MAX_BUSY_KEYS {
+            self.busy_keys.remove(0);
+        }
+    }
+
+    /// Returns the number of `steps` that have been requested at the end of each round.
+    ///
+    /// With a wait queue there are two rounds, and the first ends with the key that was busy last.
+    /// Without one, nothing orders competing claims, and they can livelock if each takes a later
+    /// key while it is refused an earlier one. So a round ends with the first key, and with each
+    /// key that was busy. The contended keys are then taken in one order by all claims.
+    fn ends(&self, claim: &Claim, steps: &[Claim]) -> Vec<usize> {
+        let end_of = |index: &usize| {
+            let key = claim.keys.all().get(*index)?;
+            Some(steps.iter().position(|step| step.keys.all().contains(key))? + 1)
+        };
+        let mut ends = if self.has_no_queue {
+            self.busy_keys.iter().filter_map(end_of).chain([1]).collect()
+        } else {
+            vec![self.busy_keys.last().and_then(end_of).unwrap_or(1)]
+        };
+        ends.push(steps.len());
+        ends.sort_unstable();
+        ends.dedup();
+        ends
+    }
+}
+
 /// Acquires all locks of `claim`, or none. Sends one request for each group of locks that the
 /// backend can grant atomically.
 ///
-/// `busy_key` is the index of the key that blocked the previous attempt. `reserves` is empty unless
-/// the call has a [reservation](super::reservation). In that case, it lists the indices of the keys
-/// in the order in which to lock them, and the claim keeps the locks that it already has while it
-/// waits for the next one.
+/// `reserves` is empty unless the call has a [reservation](super::reservation). In that case, it
+/// lists the indices of the keys in the order in which to lock them, and the claim keeps the locks
+/// that it already has while it waits for the next one.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
     acquirer: &Acquirer,
     claim: &Claim,
     request: AcquireRequest,
-    busy_key: Option<usize>,
+    rounds: &Rounds,
     reserves: &[usize],
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
@@ -57,7 +104,7 @@ pub(super) async fn acquire(
         // attempt renews them.
         let ttl = request.ttl.min(queue.position_ttl);
         let short = AcquireRequest { ttl, ..request };
-        let reply = in_steps(acquirer, claim, short, steps, Keeps::Earlier, busy_key, timeout).await?;
+        let reply = in_steps(acquirer, claim, short, steps, Keeps::Earlier, rounds, timeout).await?;
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
@@ -74,7 +121,7 @@ pub(super) async fn acquire(
     if steps.len() < 2 {
         return backend.acquire(claim, &whole, timeout()).await;
     }
-    in_steps(acquirer, claim, whole, steps, Keeps::Nothing, busy_key, timeout).await
+    in_steps(acquirer, claim, whole, steps, Keeps::Nothing, rounds, timeout).await
 }
 
 /// Which locks a claim keeps while it waits for a busy lock: none, or those of the earlier steps.
@@ -84,19 +131,14 @@ enum Keeps {
     Earlier,
 }
 
-/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. The
-/// second round is sent only if the whole first round was granted. With a single round, two
-/// competing claims could each get some of the keys, and both would fail.
-///
-/// The first round ends with the step that contains `busy_key`, the key that blocked the previous
-/// attempt. Without a `busy_key`, it has only the first step.
+/// Acquires `steps` (groups of locks, one request each) in [`Rounds`].
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
     request: AcquireRequest,
     steps: Vec<Claim>,
     keeps: Keeps,
-    busy_key: Option<usize>,
+    rounds: &Rounds,
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
@@ -107,32 +149,30 @@ async fn in_steps(
         ..queue
     });
     let request = AcquireRequest { queue, ..request };
-    let busy_key = busy_key.and_then(|index| claim.keys.all().get(index));
-    let busy_step = steps
-        .iter()
-        .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
     // Request all locks in one round if the server is so slow that two rounds could time out. This
     // applies only to a request that does not join the server's wait queue.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
-    let last_of_first = if is_hurried {
-        steps.len() - 1
+    let ends = if is_hurried {
+        vec![steps.len()]
     } else {
-        busy_step.unwrap_or(0)
+        rounds.ends(claim, &steps)
     };
-    let (first, rest) = steps.split_at(last_of_first + 1);
-    // `taken` releases the `requested` steps if this future is cancelled. For a repeated request,
-    // that must be all steps and not just `first`, because an earlier request may have queued the
-    // claim for any of its locks.
-    let requested = if request.is_repeated() { &steps } else { first };
     let mut taken = Taken {
         acquirer,
-        steps: requested.to_vec(),
+        steps: Vec::new(),
         ttl: request.ttl,
     };
-    let mut replies = acquire_each(acquirer, first, request, timeout()).await;
-    if worst_refusal(&replies).is_none() {
-        taken.steps.clone_from(&steps);
-        replies.extend(acquire_each(acquirer, rest, request, timeout()).await);
+    let mut replies = Vec::new();
+    for end in ends {
+        // `taken` releases the `requested` steps if this future is cancelled. For a repeated
+        // request, that must be all steps, because an earlier request may have queued the claim for
+        // any of its locks.
+        let requested = if request.is_repeated() { steps.len() } else { end };
+        taken.steps.extend_from_slice(&steps[taken.steps.len()..requested]);
+        replies.extend(acquire_each(acquirer, &steps[replies.len()..end], request, timeout()).await);
+        if worst_refusal(&replies).is_some() {
+            break;
+        }
     }
     if let Some(index) = worst_refusal(&replies) {
         let is_queued = matches!(replies[index], Ok(Acquired::Queued(_)));

@@ -221,8 +221,7 @@ impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
         // Some waiters may be nested calls, so use `Caller::InBody` to keep sending requests during
         // a shutdown's grace period.
-        let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
-        attempt.busy_key = waiter.busy_key.get().copied();
+        let attempt = Attempt::new(&task.acquirer, Caller::InBody).after_refusal(waiter.busy_key.get().copied());
         Self {
             task,
             claim: TaskClaim::new(&task.acquirer, &waiter, waiter.options.lease.ttl),

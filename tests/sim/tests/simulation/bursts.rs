@@ -368,3 +368,19 @@ async fn calls_for_overlapping_keys_on_redlock_do_not_keep_refusing_each_other()
         }
     }
 }
+
+/// A call that is refused one key must not keep taking a later one, which is the first key of
+/// another call.
+#[tokio::test(start_paused = true)]
+async fn a_chain_of_overlapping_calls_on_redlock_does_not_livelock() {
+    let managers: [_; 4] = redlock_managers().await;
+    for trial in 0..300 {
+        let call = async |(locks, keys): (&LockManager, &str)| {
+            sleep(RTT * fastrand::u32(..3) / 2).await;
+            let keys = keys.chars().map(|key| format!("{trial}:{key}"));
+            locks.lock_all(keys).wait(RTT * 40).run(async {}).await
+        };
+        let results = join_all(managers.iter().zip(["abcd", "bcd", "cd", "ad"]).map(call)).await;
+        assert!(results.iter().all(Result::is_ok), "{trial}: {results:?}");
+    }
+}
