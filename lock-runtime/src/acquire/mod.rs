@@ -144,14 +144,20 @@ impl Acquirer {
             None => {
                 let first_try = pin!(self.try_acquire(keys, options, (started, entered), telemetry()));
                 // If this request is slow, the acquire task takes over and may get the lock first.
-                // Prefer its outcome: if both are ready, the caller's own reply is the older one.
                 let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
-                match select(outcome, first_try).await {
-                    Either::Left((Ok(handle), _)) | Either::Right((Ok(handle), _)) => return Ok(handle),
+                match select(first_try, outcome).await {
+                    // Prefer the task's lease: if both are ready, the caller's own reply is older.
+                    Either::Left((reply, _)) => match position.as_mut().and_then(WaitEntry::take_outcome) {
+                        Some(outcome) => return outcome.or_else(|error| reply.map_err(|_| error)),
+                        None => match reply {
+                            Ok(handle) => return Ok(handle),
+                            Err(not_granted) => not_granted,
+                        },
+                    },
+                    Either::Right((Ok(handle), _)) => return Ok(handle),
                     // Let the request finish, so that a shutdown waits for it and for the release
                     // of a late grant.
-                    Either::Left((Err(error), first_try)) => return first_try.await.map_err(|_| error),
-                    Either::Right((Err(not_granted), _)) => not_granted,
+                    Either::Right((Err(error), first_try)) => return first_try.await.map_err(|_| error),
                 }
             }
         };

@@ -144,6 +144,11 @@ impl<'a> WaitEntry<'a> {
         Poll::Ready(outcome)
     }
 
+    /// Returns the outcome if it has already arrived. Unlike a poll, this registers no waker.
+    pub(super) fn take_outcome(&mut self) -> Option<Outcome> {
+        self.outcome.take_if(|receiver| !receiver.is_empty())?.try_recv().ok()
+    }
+
     fn with_queue<T: Default>(&self, change: impl FnOnce(&mut WaitQueue) -> T) -> T {
         self.acquirer.waiters.with(self.waiter.queue_name(), change)
     }

@@ -19,6 +19,7 @@ use crate::options::LockMode;
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
 const MIN_BATCH_LIMIT: usize = 128;
 
+/// Large fields are boxed, because every uncontended call moves a queue into a map and out again.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
@@ -49,10 +50,10 @@ pub(super) struct WaitQueue {
     position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
-    holder: Option<(StoredLock, BootInstant)>,
+    holder: Option<Box<(StoredLock, BootInstant)>>,
     /// When the current series of failed requests began, and the reason for the latest failure.
     /// `None` if the last request got a reply.
-    missing_reply: Option<(BootInstant, String)>,
+    missing_reply: Option<Box<(BootInstant, String)>>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
     /// Set when a lease is handed off to the last waiter. The acquire task drops this guard after
@@ -254,7 +255,7 @@ impl WaitQueue {
         max: usize,
     ) -> Option<usize> {
         self.waiters.remove(self.index_of(waiter)?);
-        (self.holder, self.missing_reply) = (Some((holder.clone(), now)), None);
+        (self.holder, self.missing_reply) = (Some(Box::new((holder.clone(), now))), None);
         let in_time = self.waiters.iter().filter(|other| !other.is_overdue());
         Some(in_time.take(max).count())
     }
@@ -290,12 +291,17 @@ impl WaitQueue {
 
     pub(super) fn record_busy(&mut self, holder: Option<&StoredLock>, now: BootInstant) {
         self.busy_at = Some(now);
-        self.holder = holder.map(|holder| (holder.clone(), now));
+        self.holder = holder.map(|holder| Box::new((holder.clone(), now)));
         self.missing_reply = None;
     }
 
     pub(super) fn record_missing_reply(&mut self, sent: BootInstant, reason: &str) {
-        reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
+        reason.clone_into(
+            &mut self
+                .missing_reply
+                .get_or_insert_with(|| Box::new((sent, String::new())))
+                .1,
+        );
     }
 
     pub(super) fn record_reply(&mut self) {
@@ -303,12 +309,12 @@ impl WaitQueue {
     }
 
     pub(super) fn missing_reply(&self) -> Option<(BootInstant, String)> {
-        self.missing_reply.clone()
+        self.missing_reply.as_deref().cloned()
     }
 
     /// Returns the last known holder, with its remaining ttl at `now`.
     pub(super) fn holder(&self, now: BootInstant) -> Option<StoredLock> {
-        let (mut holder, at) = self.holder.clone()?;
+        let (mut holder, at) = self.holder.as_deref()?.clone();
         holder.remaining = holder.remaining.map(|left| left.saturating_sub(now.since(at)));
         Some(holder)
     }
@@ -322,6 +328,9 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
+        if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
+            return Some(0);
+        }
         // The waiters are only almost sorted by start time, so a binary search gives just a guess.
         // Search outwards from there. Scanning from the front for every waiter would take quadratic
         // time.
