@@ -4,6 +4,7 @@
 pub(crate) mod attempt;
 mod circuit_breaker;
 pub(crate) mod first_request_limits;
+mod grant_pace;
 mod multi_key;
 mod reservation;
 pub(crate) mod task;

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use self::admission::Grant;
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim, wall_time};
+use crate::acquire::grant_pace::{SHORT_BODY, is_paced};
 use crate::acquire::reservation::Reservation;
 use crate::acquire::turns::{Permission, Turn, turn_name};
 use crate::acquire::wait_queue::{NextStep, WaitQueue};
@@ -37,9 +38,6 @@ const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// How long the acquire task waits for a slow caller, such as the first waiter while it sends its
 /// own request.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the task delays its next request after a grant to this process, so that a short body
-/// can release the lock first.
-const SHORT_BODY: Duration = Duration::from_millis(2);
 /// The task keeps its position in the server's wait queue only while it keeps polling. This is how
 /// late a poll may be before that position expires.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
@@ -55,12 +53,12 @@ pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) 
     let mut last_claim: Option<TaskClaim<'_>> = None;
     loop {
         let (step, awaited_release) = task.with_queue(|queue| (queue.next_step(), queue.take_awaited_release()));
-        let is_held_here = last_claim.as_ref().is_some_and(|claim| claim.is_held_here);
+        let release_delay = last_claim.as_ref().and_then(|claim| claim.release_delay);
         let release = last_claim.take().and_then(|mut claim| claim.release());
         match step {
             NextStep::Waiter(waiter) => {
                 drop((release, awaited_release));
-                last_claim = Some(Acquisition::new(&task, waiter).run(is_held_here).await);
+                last_claim = Some(Acquisition::new(&task, waiter).run(release_delay).await);
             }
             NextStep::FirstTries => {
                 drop((release, awaited_release));
@@ -114,6 +112,15 @@ impl AcquireTask {
         }
     }
 
+    /// Delays a multi-key request while this process is about to release the contended key.
+    async fn wait_for_expected_release(&self, turn: &Turn<'_>) {
+        while let Some(time) = turn.time_to_release(self.now())
+            && self.with_queue(|queue| queue.first().is_some_and(|first| !first.is_overdue()))
+        {
+            self.wait_for_change(time).await;
+        }
+    }
+
     /// Fails the waiters that are past their deadline, or all waiters if the error is permanent.
     /// Returns `Break` if none is left.
     fn refuse(&self, not_granted: &NotGranted) -> ControlFlow<()> {
@@ -162,8 +169,8 @@ struct TaskClaim<'a> {
     /// needs a different ttl. The claim holds the lock meanwhile, so its lock value must not
     /// change: Redis identifies the holder by that value.
     was_granted: bool,
-    /// A waiter in this process has received the claim's lease.
-    is_held_here: bool,
+    /// How long the next waiter waits for the release. `Some` once a waiter has the claim's lease.
+    release_delay: Option<Duration>,
 }
 
 impl<'a> TaskClaim<'a> {
@@ -180,7 +187,7 @@ impl<'a> TaskClaim<'a> {
             is_stored: false,
             position_ttl: Duration::ZERO,
             was_granted: false,
-            is_held_here: false,
+            release_delay: None,
         }
     }
 
@@ -234,12 +241,15 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Runs until a waiter gets the lock or all waiters have left. `is_held_here` is true if a
-    /// waiter in this process has just got the lock.
-    async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
-        let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
-        if needs_release && self.task.acquirer.context().capabilities.acquires_with_release {
-            self.wait_before_retry(&NotGranted::Busy(None), SHORT_BODY).await;
+    /// Runs until a waiter gets the lock or all waiters have left. If a waiter in this process has
+    /// just got the lock, `release_delay` is how long to wait for its release.
+    async fn run(mut self, release_delay: Option<Duration>) -> TaskClaim<'a> {
+        let options = &self.waiter.options;
+        if let Some(delay) = release_delay.filter(|_| options.mode != LockMode::Shared)
+            && self.task.acquirer.context().capabilities.acquires_with_release
+        {
+            let delay = if is_paced(options) { delay } else { SHORT_BODY };
+            self.wait_before_retry(&NotGranted::Busy(None), delay).await;
         }
         self.queue_for_turn();
         while self.step().await.is_continue() {}
@@ -249,8 +259,8 @@ impl<'a> Acquisition<'a> {
     /// Sends one request, and waits until the next one is due.
     async fn step(&mut self) -> ControlFlow<()> {
         let task = self.task;
-        if self.turn.as_ref().is_some_and(Turn::take_expected_release) {
-            task.acquirer.clock().sleep_until(task.now().plus(SHORT_BODY)).await;
+        if let Some(turn) = self.turn.as_ref().filter(|_| !self.claim.was_granted) {
+            task.wait_for_expected_release(turn).await;
         }
         let waiting = task.with_queue(|queue| {
             let calls = queue.waiters().len() as u64;
@@ -410,6 +420,9 @@ impl<'a> Acquisition<'a> {
             };
             if let Some(holder) = holder {
                 turn.record_reply(holder, self.attempt.latency, task.now());
+            }
+            if reply.is_ok() && is_paced(&self.waiter.options) {
+                turn.record_grant(self.attempt.latency, task.now());
             }
         }
         reply

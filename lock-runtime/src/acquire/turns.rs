@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use crate::background::clock::BootInstant;
+use crate::acquire::grant_pace::{GrantPace, SHORT_BODY};
+use crate::background::clock::{BootInstant, Clock};
 use crate::holder::StoredLock;
 use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
@@ -50,9 +51,10 @@ struct TurnQueue {
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
     is_far_away: bool,
-    /// True if this process may be about to release the lock. The polling task then sends its
-    /// acquire right after the release, to save a round trip.
-    expects_release: bool,
+    /// The time by which this process is expected to have released the lock. The polling task sends
+    /// no acquire before then, so that its acquire follows the release and saves a round trip.
+    release_expected_by: Option<BootInstant>,
+    pace: GrantPace,
     entry: Entry,
 }
 
@@ -154,7 +156,7 @@ impl Turns {
 
     /// Call this just before releasing `keys`. If the latency is high, it wakes the waiting tasks
     /// early, so that their acquires arrive right after the release.
-    pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
+    pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode, clock: Clock) {
         if !keys.are_several() || mode != LockMode::Exclusive {
             return;
         }
@@ -164,7 +166,7 @@ impl Turns {
         }
         for key in keys.all() {
             if let Some(queue) = by_name.get_mut(&turn_name(key, mode)).filter(|queue| queue.is_far_away) {
-                queue.expects_release = true;
+                queue.release_expected_by = Some(clock.now().plus(SHORT_BODY));
                 woken.push(Arc::clone(&queue.current));
             }
         }
@@ -234,14 +236,21 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns the queue's `expects_release` flag, and clears it. If this task is still waiting for
-    /// its turn, returns false and leaves the flag unchanged.
-    pub(super) fn take_expected_release(&self) -> bool {
-        let mut by_name = self.turns.by_name.lock();
-        by_name
-            .get_mut(&self.name)
-            .filter(|queue| !queue.waiting.contains_key(&self.priority))
-            .is_some_and(|queue| std::mem::take(&mut queue.expects_release))
+    /// Records that a waiter is about to get this lock exclusively.
+    pub(super) fn record_grant(&self, latency: Duration, now: BootInstant) {
+        if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
+            let delay = queue.pace.record(latency, now);
+            queue.release_expected_by = queue.is_far_away.then(|| now.plus(delay));
+        }
+    }
+
+    /// Returns how much longer to wait for a release by this process, or `None` if none is expected
+    /// or it is not this task's turn.
+    pub(super) fn time_to_release(&self, now: BootInstant) -> Option<Duration> {
+        let by_name = self.turns.by_name.lock();
+        let queue = by_name.get(&self.name)?;
+        let expected = queue.release_expected_by.filter(|expected| now < *expected)?;
+        (!queue.waiting.contains_key(&self.priority)).then(|| expected.since(now))
     }
 
     /// Lets the next `count` tasks send requests concurrently, because the lock has room for them.
@@ -271,7 +280,7 @@ impl Drop for Turn<'_> {
             queue.calls -= task.calls;
         } else if let Some((_, WaitingTask { wake, calls, .. })) = queue.waiting.pop_first() {
             queue.calls -= calls;
-            (queue.current, queue.expects_release) = (Arc::clone(&wake), queue.is_far_away);
+            queue.current = Arc::clone(&wake);
             drop(by_name);
             wake.notify_one();
         } else {

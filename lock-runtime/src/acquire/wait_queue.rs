@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::acquire::grant_pace::GrantPace;
 use crate::acquire::waiter::Waiter;
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
@@ -48,6 +49,7 @@ pub(super) struct WaitQueue {
     /// server grants the task's own request, but refuses the batch. If the task stayed ahead of the
     /// writer, this would repeat, and the readers would get the lock one at a time.
     position_delay: Duration,
+    pub(super) pace: GrantPace,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
     holder: Option<Box<(StoredLock, BootInstant)>>,

@@ -173,7 +173,8 @@ impl HandOff for WaitQueues {
         });
         let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
             if lease.options.hold_at_least.is_none() {
-                self.turns.release_begins(&lease.claim.keys, lease.claim.value.mode);
+                self.turns
+                    .release_begins(&lease.claim.keys, lease.claim.value.mode, lease.clock);
             }
             return false;
         };

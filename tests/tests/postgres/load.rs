@@ -153,6 +153,22 @@ async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last
     .await;
 }
 
+/// A waiter that asks while a short body runs needs that refusal, and then a second round trip.
+#[tokio::test]
+async fn far_from_the_server_a_waiter_behind_a_short_body_needs_one_request() {
+    const CALLS: usize = 30;
+    let database = TestDatabase::new();
+    let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(100));
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let call = |_| {
+        let request = locks.lock("a").wait(Duration::from_secs(60));
+        request.run(async { tokio::time::sleep(Duration::from_millis(10)).await })
+    };
+    futures_util::future::try_join_all((0..CALLS).map(call)).await.unwrap();
+    let acquires = proxy.requests_with(r#""do":"acquire""#);
+    assert!((CALLS..CALLS * 3 / 2).contains(&acquires), "{acquires}");
+}
+
 #[tokio::test]
 async fn waiters_and_refused_calls_write_nothing() {
     let mut server = PostgresServer::start();

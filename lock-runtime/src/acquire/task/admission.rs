@@ -10,6 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{AcquireTask, Acquisition, stored_lock};
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim};
+use crate::acquire::grant_pace::{SHORT_BODY, is_paced};
 use crate::acquire::wait_queues::{FENCES_PER_GRANT, hand_off_budget};
 use crate::acquire::waiter::Waiter;
 use crate::backend::{AcquireRequest, Claim};
@@ -142,7 +143,10 @@ impl Acquisition<'_> {
                 return Continue(());
             }
             if self.task.grant_to(&waiter, &self.claim.claim, granted, how) {
-                (self.claim.is_stored, self.claim.is_held_here) = (false, true);
+                let (latency, now) = (self.attempt.latency, granted.granted_at);
+                let delay =
+                    is_paced(&waiter.options).then(|| self.task.with_queue(|queue| queue.pace.record(latency, now)));
+                (self.claim.is_stored, self.claim.release_delay) = (false, Some(delay.unwrap_or(SHORT_BODY)));
                 break;
             }
         }

@@ -274,14 +274,14 @@ fn transfer(locks: &LockManager, account: u32) -> LockRequest {
 async fn calls_with_a_key_in_common_take_one_round_trip_each() {
     const CALLS: u32 = 100;
     let [locks, other] = managers(RTT).await;
-    for body in [Duration::ZERO, RTT * 3] {
+    for body in [0, 5, 20, 39, 45, 60, 85, 120].map(ms) {
         let call = async |account| {
             sleep(RTT).await;
             hold(transfer(&locks, account), body).await
         };
         let ((_, released), holds) = join(hold(job(&other), ms(2_000)), join_all((0..CALLS).map(call))).await;
         let each = (holds.into_iter().max().unwrap().0 - released) / CALLS;
-        assert!(each <= body + RTT * 5 / 4, "{each:?}");
+        assert!(each <= body + RTT * 5 / 4, "{each:?} with a body of {body:?}");
     }
 }
 
