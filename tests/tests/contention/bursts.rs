@@ -101,6 +101,33 @@ async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
     }
 }
 
+/// The next writer sends its request only with the release, so the server does not know it yet.
+#[tokio::test]
+async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
+    const WRITERS: u32 = 12;
+    let fixture = far_away(Topology::Postgres).await;
+    let trial = async |number: u32| {
+        let (written, request) = (AtomicU32::new(0), || {
+            fixture.manager().lock(format!("job:{number}")).wait(LONG)
+        });
+        let write = |_| {
+            request().run(async {
+                tokio::time::sleep(ms(u64::from(number) * 5)).await;
+                written.fetch_add(1, Ordering::Relaxed);
+            })
+        };
+        let read = async {
+            eventually("writers take turns", LATE, async || {
+                written.load(Ordering::Relaxed) >= 3
+            })
+            .await;
+            request().shared().run(async { written.load(Ordering::Relaxed) }).await
+        };
+        tokio::try_join!(try_join_all((0..WRITERS).map(write)), read).unwrap().1
+    };
+    assert_eq!(join_all((0..8).map(trial)).await, [WRITERS; 8]);
+}
+
 #[tokio::test]
 async fn all_callers_of_once_get_its_result_together() {
     for topology in SERVERS {

@@ -31,6 +31,8 @@ pub(super) struct Encoded {
     /// True if the request is a release. Before the batcher sends a release, it wakes this
     /// process's waiters for that lock, so that their acquires can join the same batch.
     pub(super) is_release: bool,
+    /// True if the request is a waiter's acquire of one exclusive lock.
+    pub(super) is_waiting_writer: bool,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
     parameters: Option<(String, String, Option<i64>)>,
@@ -59,6 +61,7 @@ impl From<Request<'_>> for Encoded {
         };
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
+        encoded.is_waiting_writer = matches!(&request, Request::Acquire(acquire) if acquire.is_waiting_writer());
         encoded.parameters = match request {
             // Do not use the fast path `run_one_lock` if the request contains NUL or U+0001. The
             // JSON encoding escapes both with `json::ESCAPE`, but `run_one_lock` takes unescaped

@@ -256,7 +256,7 @@ impl PendingReply {
 async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queued>) {
     let mut queue = RequestQueue {
         requests,
-        next: None,
+        next: VecDeque::new(),
         backlog: Backlog::default(),
     };
     let (mut replacement, mut was_connected) = (None, false);
@@ -282,25 +282,26 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queu
 
 struct RequestQueue {
     requests: mpsc::UnboundedReceiver<Queued>,
-    next: Option<Queued>,
+    /// Requests that were taken from `requests`, but not yet looked at.
+    next: VecDeque<Queued>,
     backlog: Backlog<Queued>,
 }
 
 impl RequestQueue {
     /// Waits for a request. Returns false if the batcher was dropped. Cancel safe.
     async fn wait(&mut self) -> bool {
-        if self.next.is_none() && self.backlog.len() == 0 {
-            self.next = self.requests.recv().await;
+        if self.next.is_empty() && self.backlog.len() == 0 {
+            self.next.extend(self.requests.recv().await);
         }
-        self.next.is_some() || self.backlog.len() > 0
+        !self.next.is_empty() || self.backlog.len() > 0
     }
 
     fn len(&self) -> usize {
-        usize::from(self.next.is_some()) + self.requests.len() + self.backlog.len()
+        self.next.len() + self.requests.len() + self.backlog.len()
     }
 
     fn pop(&mut self) -> Option<Queued> {
-        while let Some(request) = self.next.take().or_else(|| self.requests.try_recv().ok()) {
+        while let Some(request) = self.next.pop_front().or_else(|| self.requests.try_recv().ok()) {
             match request.sheddable {
                 Some(sheddable) if self.backlog.len() > 0 || self.len() >= MAX_BATCH_NAMES => {
                     self.backlog.push(sheddable, request);
@@ -311,17 +312,24 @@ impl RequestQueue {
         self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
     }
 
+    /// Lets the waiters that a release of `names` has woken send their requests, and returns that
+    /// of the next writer. They run on this thread, so one yield is enough.
+    async fn take_next_writer(&mut self, names: &[String]) -> Option<Queued> {
+        tokio::task::yield_now().await;
+        self.next.extend(std::iter::from_fn(|| self.requests.try_recv().ok()));
+        let is_writer = |queued: &Queued| queued.request.is_waiting_writer && queued.request.names == names;
+        let index = self.next.iter().rposition(is_writer)?;
+        self.next.remove(index)
+    }
+
     async fn next_batch(&mut self, topics: &Subscriptions) -> Vec<Queued> {
-        let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Queued>::new(), 0, 0, false);
-        while names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES {
-            let Some(request) = self.pop() else {
-                if !std::mem::take(&mut has_woken) {
-                    break;
-                }
-                // A release in this batch has woken waiters that run on this thread. Yield, so that
-                // they can add their requests to the batch.
-                tokio::task::yield_now().await;
-                continue;
+        let (mut batch, mut names, mut bytes, mut next_writer) = (Vec::<Queued>::new(), 0, 0, None);
+        loop {
+            // The next writer may not be in the server's wait queue yet. Its acquire directly
+            // follows the release, even in a full batch, so that no later reader gets in between.
+            let has_room = names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES;
+            let Some(request) = next_writer.take().or_else(|| has_room.then(|| self.pop())?) else {
+                break;
             };
             if request.is_taken.swap(true, Ordering::AcqRel) {
                 continue;
@@ -331,7 +339,9 @@ impl RequestQueue {
                 continue;
             }
             let own = &request.request.names;
-            has_woken |= request.request.is_release && own.iter().any(|name| topics.release_is_sent(name));
+            if request.request.is_release && own.iter().any(|name| topics.release_is_sent(name)) {
+                next_writer = self.take_next_writer(own).await;
+            }
             // Consecutive requests for the same locks take the same advisory locks, so count their
             // names only once towards `MAX_BATCH_NAMES`.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
@@ -508,7 +518,7 @@ mod tests {
         }
         let mut queue = RequestQueue {
             requests,
-            next: None,
+            next: VecDeque::new(),
             backlog: Backlog::default(),
         };
         let batch = queue.next_batch(&Subscriptions::default()).await;

@@ -105,6 +105,10 @@ impl<'a> Acquire<'a> {
             }),
         }
     }
+
+    pub(super) fn is_waiting_writer(&self) -> bool {
+        self.position.is_some() && self.mode == "exclusive" && self.names.len() == 1
+    }
 }
 
 #[derive(Serialize)]
