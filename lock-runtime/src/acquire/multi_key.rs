@@ -44,7 +44,7 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    /// Limits the rounds of a request, because the lease's ttl counts from the first one.
+    /// Limits the rounds of a request, because each takes a round trip.
     const MAX_BUSY_KEYS: usize = 4;
 
     pub(super) fn record_refusal(&mut self, busy_key: Option<usize>, has_no_queue: bool) {
@@ -162,15 +162,19 @@ async fn in_steps(
         steps: Vec::new(),
         ttl: request.ttl,
     };
-    let mut replies = Vec::new();
-    for end in ends {
+    let (mut replies, started) = (Vec::new(), acquirer.clock().now());
+    for (done, end) in (0..).zip(ends) {
+        // The ttl counts from the first round. If this round and one more would end after a third
+        // of it, request all remaining locks now.
+        let is_late = done > 0 && acquirer.clock().now().since(started) / done * (done + 2) > request.ttl / 3;
+        let end = if is_late { steps.len() } else { end };
         // `taken` releases the `requested` steps if this future is cancelled. For a repeated
         // request, that must be all steps, because an earlier request may have queued the claim for
         // any of its locks.
         let requested = if request.is_repeated() { steps.len() } else { end };
         taken.steps.extend_from_slice(&steps[taken.steps.len()..requested]);
         replies.extend(acquire_each(acquirer, &steps[replies.len()..end], request, timeout()).await);
-        if worst_refusal(&replies).is_some() {
+        if is_late || worst_refusal(&replies).is_some() {
             break;
         }
     }

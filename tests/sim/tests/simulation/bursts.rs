@@ -384,3 +384,17 @@ async fn a_chain_of_overlapping_calls_on_redlock_does_not_livelock() {
         assert!(results.iter().all(Result::is_ok), "{trial}: {results:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_call_on_redlock_that_waited_for_many_keys_gets_them_within_a_short_ttl() {
+    let [locks, other] = redlock_managers().await;
+    let holder = |(key, turn)| hold(other.lock(key).wait(ms(1_000)), RTT * 30 * turn);
+    let holders = join_all(["b", "c", "d", "e"].into_iter().zip(1..).map(holder));
+    let call = async {
+        sleep(RTT * 10).await;
+        let request = locks.lock_all(["a", "b", "c", "d", "e", "f"]).ttl(RTT * 6);
+        hold(request.wait(RTT * 200), RTT * 10).await
+    };
+    let (holds, (began, _)) = join(holders, call).await;
+    assert!(began - holds[3].1 <= RTT * 15, "{:?}", began - holds[3].1);
+}
