@@ -278,6 +278,7 @@ impl<'a> Acquisition<'a> {
             .map_or(Permission::Queue { calls_behind: 0 }, |turn| turn.check(calls));
         let check_delay = self.checks.next();
         let queue = match permission {
+            Permission::Queue { .. } if self.is_too_late_to_queue() => None,
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
                 // Drop the claim, which gives up this task's place in the backend's wait queue. It
@@ -329,7 +330,11 @@ impl<'a> Acquisition<'a> {
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
         }
-        let notification = self.wait_before_retry(&not_granted, check_delay).await;
+        // A queued claim is notified, and cannot react to that while a poll is in flight. So leave
+        // a few round trips between its polls, as far as `backoff` and its position's ttl allow.
+        let spacing = (self.attempt.latency * 4).min(QUEUE_POSITION_GRACE / 2);
+        let spacing = spacing.min(waiter.options.backoff.1) * u32::from(self.claim.is_stored);
+        let notification = self.wait_before_retry(&not_granted, check_delay.max(spacing)).await;
         if let Some(granted) = queue
             .zip(notification)
             .and_then(|(queue, message)| self.granted_by(message, queue))
@@ -348,6 +353,18 @@ impl<'a> Acquisition<'a> {
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
+    }
+
+    /// Returns true if the waiters would time out before they could use a new position in the
+    /// server's wait queue. Under overload, that is so for each multi-key call when its turn comes.
+    /// The abandoned positions of two processes would then keep blocking each other's next call.
+    fn is_too_late_to_queue(&self) -> bool {
+        let Some(turn) = self.turn.as_ref().filter(|_| !self.claim.is_stored) else {
+            return false;
+        };
+        let usable_from = self.task.now().plus(turn.latency() * 2);
+        let is_late = |waiter: &Arc<Waiter>| waiter.deadline() < usable_from;
+        self.task.with_queue(|queue| queue.waiters().all(is_late))
     }
 
     fn replace_claim(&mut self) {
@@ -413,16 +430,16 @@ impl<'a> Acquisition<'a> {
             Ok(_) | Err(NotGranted::ShutDown) => {}
         }
         if let Some(turn) = &self.turn {
-            let holder = match &reply {
-                Ok(_) => Some(stored_lock(&self.claim.claim, self.claim.ttl)),
-                Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => holder.clone(),
-                Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,
-            };
-            if let Some(holder) = holder {
-                turn.record_reply(holder, self.attempt.latency, task.now());
-            }
-            if reply.is_ok() && is_paced(&self.waiter.options) {
-                turn.record_grant(self.attempt.latency, task.now());
+            let (latency, now) = (self.attempt.latency, task.now());
+            match &reply {
+                Ok(_) => {
+                    let holder = stored_lock(&self.claim.claim, self.claim.ttl);
+                    turn.record_grant(holder, is_paced(&self.waiter.options), latency, now);
+                }
+                Err(NotGranted::Busy(Some(holder)) | NotGranted::Queued(Some(holder))) => {
+                    turn.record_refusal(holder.clone(), latency, now);
+                }
+                Err(_) => {}
             }
         }
         reply

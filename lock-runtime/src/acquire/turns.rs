@@ -12,7 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::acquire::grant_pace::{GrantPace, SHORT_BODY};
 use crate::background::clock::{BootInstant, Clock};
-use crate::holder::StoredLock;
+use crate::holder::{StoredLock, token_of};
 use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
@@ -50,7 +50,8 @@ struct TurnQueue {
     last_number: u64,
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
-    is_far_away: bool,
+    /// How long the request took that reported `holder`.
+    latency: Duration,
     /// The time by which this process is expected to have released the lock. The polling task sends
     /// no acquire before then, so that its acquire follows the release and saves a round trip.
     release_expected_by: Option<BootInstant>,
@@ -165,7 +166,10 @@ impl Turns {
             return;
         }
         for key in keys.all() {
-            if let Some(queue) = by_name.get_mut(&turn_name(key, mode)).filter(|queue| queue.is_far_away) {
+            if let Some(queue) = by_name
+                .get_mut(&turn_name(key, mode))
+                .filter(|queue| queue.latency >= FAR_AWAY)
+            {
                 queue.release_expected_by = Some(clock.now().plus(SHORT_BODY));
                 woken.push(Arc::clone(&queue.current));
             }
@@ -222,26 +226,42 @@ impl Turn<'_> {
         let before = std::mem::replace(&mut task.calls, calls);
         let may_try = std::mem::take(&mut task.may_try);
         queue.calls = queue.calls - before + calls;
-        let current = Arc::clone(&queue.current);
+        // Tell the server about new calls at once, for operators. A distant server learns of them
+        // with the next poll, because a request in flight would delay the next grant.
+        let current = (calls > before && queue.latency < FAR_AWAY).then(|| Arc::clone(&queue.current));
         drop(by_name);
-        if calls > before {
-            current.notify_one();
-        }
+        current.inspect(|task| task.notify_one());
         if may_try { Permission::TryOnce } else { Permission::Wait }
     }
 
-    pub(super) fn record_reply(&self, holder: StoredLock, latency: Duration, now: BootInstant) {
+    /// Records that a request was refused because of `holder`.
+    pub(super) fn record_refusal(&self, holder: StoredLock, latency: Duration, now: BootInstant) {
         if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
-            (queue.holder, queue.is_far_away) = (Some((holder, now)), latency >= FAR_AWAY);
+            if queue
+                .holder
+                .as_ref()
+                .is_some_and(|(last, _)| token_of(&last.value) != token_of(&holder.value))
+            {
+                queue.pace.record_other_holder();
+            }
+            (queue.holder, queue.latency) = (Some((holder, now)), latency);
         }
     }
 
-    /// Records that a waiter is about to get this lock exclusively.
-    pub(super) fn record_grant(&self, latency: Duration, now: BootInstant) {
+    /// Records that a waiter is about to become the `holder`. If `is_paced`, the next task waits
+    /// for its release.
+    pub(super) fn record_grant(&self, holder: StoredLock, is_paced: bool, latency: Duration, now: BootInstant) {
         if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
-            let delay = queue.pace.record(latency, now);
-            queue.release_expected_by = queue.is_far_away.then(|| now.plus(delay));
+            (queue.holder, queue.latency) = (Some((holder, now)), latency);
+            let expects_release = is_paced && latency >= FAR_AWAY;
+            queue.release_expected_by = expects_release.then(|| now.plus(queue.pace.record(latency, now)));
         }
+    }
+
+    /// Returns how long the last request for this lock took, whichever task sent it.
+    pub(super) fn latency(&self) -> Duration {
+        let by_name = self.turns.by_name.lock();
+        by_name.get(&self.name).map_or(Duration::ZERO, |queue| queue.latency)
     }
 
     /// Returns how much longer to wait for a release by this process, or `None` if none is expected

@@ -285,6 +285,63 @@ async fn calls_with_a_key_in_common_take_one_round_trip_each() {
     }
 }
 
+/// A waiter that has just got its turn polls at short intervals, and a poll in flight delays it.
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_key_in_common_take_one_round_trip_each_after_a_short_wait_too() {
+    let [locks] = managers(RTT).await;
+    for body in [70, 80, 90, 100, 110, 120].map(ms) {
+        let call = async |account| {
+            sleep((body + RTT) * account * 3 / 4).await;
+            hold(transfer(&locks, account), body).await
+        };
+        let holds = join_all((0..12).map(call)).await;
+        let each = (holds[11].0 - holds[3].0) / 8;
+        assert!(each <= body + RTT * 5 / 4, "{each:?} with a body of {body:?}");
+    }
+}
+
+/// A waiter that delays its request until the release has no position that would protect it.
+#[tokio::test(start_paused = true)]
+async fn a_later_caller_of_another_process_rarely_passes_calls_with_a_key_in_common() {
+    let [locks, other] = managers(RTT).await;
+    let passes = Cell::new(0);
+    let rival = async {
+        sleep(RTT * 10).await;
+        loop {
+            hold(job(&other).wait(ms(60_000)), ms(15)).await;
+            passes.set(passes.get() + 1);
+        }
+    };
+    let burst = join_all((0..40).map(|account| hold(transfer(&locks, account), ms(15))));
+    poll_until(rival, async { drop(burst.await) }).await;
+    assert!(passes.get() <= 4, "{passes:?}");
+}
+
+/// The oldest waiter of each process is always about to time out. If it joined the server's wait
+/// queue, its abandoned position would block the other process's oldest waiter, and so on.
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_key_in_common_keep_their_throughput_while_most_of_them_time_out() {
+    let managers: [_; 2] = managers(RTT).await;
+    for per_second in [40, 200] {
+        let (started, managers) = (Instant::now(), &managers);
+        let call = |account: u32| {
+            let request = transfer(&managers[account as usize % 2], account).wait(ms(2_000));
+            request.run(async {
+                sleep(ms(20)).await;
+                started.elapsed()
+            })
+        };
+        let calls = at_rate(per_second, per_second * 20, call).await;
+        let ended = calls.into_iter().filter_map(|call| call.output.ok());
+        let in_ten_seconds = ended.filter(|at| (ms(10_000)..ms(20_000)).contains(at)).count();
+        // The body and two and a half round trips for each.
+        assert!(
+            in_ten_seconds >= 10_000 / 120,
+            "{in_ten_seconds} at {per_second} a second"
+        );
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_operator_sees_all_calls_of_a_burst_that_is_too_large_for_a_task_each() {
     const CALLS: u32 = 1_100;
