@@ -1,9 +1,11 @@
 //! Servers that die, hang, fill up and fail over.
 
+use std::time::Duration;
+
 use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::{LockError, LockManager, LostReason};
-use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
 use lock_tests::{Proxy, eventually, until_renewed, within};
 
 use crate::support::*;
@@ -209,6 +211,27 @@ async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
     );
     proxy.lose_reply_to("\"acquire\"");
     unavailable(&locks).await;
+}
+
+/// Closing the connection after the first statement's error would leave the outcome of the second
+/// one unknown, so it could not be retried.
+#[tokio::test]
+async fn a_write_survives_the_lock_timeout_of_the_statement_before_it() {
+    let database = TestDatabase::new();
+    let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let _guard = hold(&locks, "a").await;
+    let statements = "BEGIN; SELECT pg_advisory_xact_lock(1819239275, hashtext('lock:a'))";
+    let slow = session(&database.url_at(database.port()), statements).await;
+    let write = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        locks.force_release("a").await
+    };
+    let finish = slow.batch_execute("SELECT pg_sleep(1.3); COMMIT");
+    let (inspected, released, finished) = tokio::join!(locks.inspect("a"), write, finish);
+    finished.unwrap();
+    inspected.unwrap();
+    assert!(released.unwrap());
 }
 
 /// A request gives up after a second if another one for its key is still running, for example

@@ -366,6 +366,9 @@ struct Statements<'a> {
     /// True if this connection replaces a failed connection and has not yet run a statement
     /// successfully.
     is_replaced: bool,
+    /// True after a statement was rolled back. No more are sent, but the pipelined ones may finish,
+    /// because abandoning them would leave their outcome unknown.
+    is_draining: bool,
 }
 
 impl<'a> Statements<'a> {
@@ -377,6 +380,7 @@ impl<'a> Statements<'a> {
             latency: Latency::default(),
             interval: None,
             is_replaced,
+            is_draining: false,
         }
     }
 
@@ -395,8 +399,10 @@ impl<'a> Statements<'a> {
     async fn until_failure(&mut self, connection: &Connection, queue: &mut RequestQueue) -> Option<Connection> {
         let mut replies = FuturesOrdered::new();
         let mut replacement: Option<BoxFuture<'_, Connection>> = None;
-        loop {
-            let send_at = self.next_send(queue).filter(|_| replacement.is_none());
+        while !(self.is_draining && self.running.is_empty()) {
+            let send_at = self
+                .next_send(queue)
+                .filter(|_| replacement.is_none() && !self.is_draining);
             let may_send = async {
                 if let Some(at) = send_at.filter(|at| *at > Instant::now()) {
                     sleep_until(at).await;
@@ -428,6 +434,7 @@ impl<'a> Statements<'a> {
                 }
             }
         }
+        None
     }
 
     /// Returns the earliest time to send the next statement, or `None` to wait for a reply first.
@@ -456,14 +463,17 @@ impl<'a> Statements<'a> {
         Some((stalled_at, deadline))
     }
 
-    /// Delivers the oldest statement's replies. Returns `None` if it failed.
+    /// Delivers the oldest statement's replies. Returns `None` if the connection must be closed
+    /// at once.
     fn finish_first(&mut self, reply: BackendResult<Vec<Value>>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
             Ok(replies) => replies,
             Err(failure) => {
+                let may_drain = failure.applied == Applied::No && !self.is_draining;
+                (self.is_draining, self.last_reply) = (true, Instant::now());
                 fail(batch, failure);
-                return None;
+                return may_drain.then_some(());
             }
         };
         self.last_reply = Instant::now();
