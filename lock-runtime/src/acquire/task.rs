@@ -10,6 +10,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 
 use self::admission::Grant;
@@ -330,11 +331,7 @@ impl<'a> Acquisition<'a> {
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
         }
-        // A queued claim is notified, and cannot react to that while a poll is in flight. So leave
-        // a few round trips between its polls, as far as `backoff` and its position's ttl allow.
-        let spacing = (self.attempt.latency * 4).min(QUEUE_POSITION_GRACE / 2);
-        let spacing = spacing.min(waiter.options.backoff.1) * u32::from(self.claim.is_stored);
-        let notification = self.wait_before_retry(&not_granted, check_delay.max(spacing)).await;
+        let notification = self.wait_before_retry(&not_granted, check_delay).await;
         if let Some(granted) = queue
             .zip(notification)
             .and_then(|(queue, message)| self.granted_by(message, queue))
@@ -468,7 +465,11 @@ impl<'a> Acquisition<'a> {
     /// Waits until the next request is due. The wait ends early on a notification, on a change in
     /// the wait queue, or when the holder's ttl or this call's reservation expires.
     async fn wait_before_retry(&mut self, not_granted: &NotGranted, check_delay: Duration) -> Option<Notification> {
-        let failure_delay = self.failures.next();
+        // A queued claim is notified, and cannot react to that while a poll is in flight. So leave
+        // a few round trips between its polls, as far as `backoff` and its position's ttl allow.
+        let spacing = (self.attempt.latency * 4).min(QUEUE_POSITION_GRACE / 2);
+        let spacing = spacing.min(self.waiter.options.backoff.1) * u32::from(self.claim.is_stored);
+        let (check_delay, failure_delay) = (check_delay.max(spacing), self.failures.next());
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
@@ -485,10 +486,21 @@ impl<'a> Acquisition<'a> {
         };
         let reserved_for = self.reservation.until.map(|until| until.since(self.task.now()));
         let delay = reserved_for.map_or(delay, |left| delay.min(left));
+        // Operators see the number of waiting calls, so poll early to report more of them.
+        let (clock, earliest) = (self.task.acquirer.clock(), self.task.now().plus(spacing));
+        let more_calls = self
+            .turn
+            .as_ref()
+            .and_then(Turn::more_calls)
+            .map(|more_calls| async move {
+                more_calls.notified().await;
+                clock.sleep_until(earliest).await;
+            });
         tokio::select! {
             biased;
             notification = self.claim.subscription.notified(), if listens => Some(notification),
             _ = self.task.wait_for_change(delay) => None,
+            Some(()) = OptionFuture::from(more_calls) => None,
         }
     }
 

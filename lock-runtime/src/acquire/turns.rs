@@ -47,6 +47,8 @@ struct TurnQueue {
     waiting: BTreeMap<Priority, WaitingTask>,
     /// The total number of calls that the tasks in `waiting` serve.
     calls: u64,
+    /// Tells the task whose turn it is that `calls` has grown.
+    more_calls: Arc<Notify>,
     last_number: u64,
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
@@ -212,6 +214,13 @@ impl Turn<'_> {
             .is_some_and(|queue| !queue.waiting.contains_key(&self.priority))
     }
 
+    /// Returns the signal that more calls wait behind this task, if its turn has come.
+    pub(super) fn more_calls(&self) -> Option<Arc<Notify>> {
+        let by_name = self.turns.by_name.lock();
+        let queue = by_name.get(&self.name)?;
+        (!queue.waiting.contains_key(&self.priority)).then(|| Arc::clone(&queue.more_calls))
+    }
+
     /// Returns what this task may do now, and records how many calls it serves.
     pub(super) fn check(&self, calls: u64) -> Permission {
         let mut by_name = self.turns.by_name.lock();
@@ -226,11 +235,11 @@ impl Turn<'_> {
         let before = std::mem::replace(&mut task.calls, calls);
         let may_try = std::mem::take(&mut task.may_try);
         queue.calls = queue.calls - before + calls;
-        // Tell the server about new calls at once, for operators. A distant server learns of them
-        // with the next poll, because a request in flight would delay the next grant.
-        let current = (calls > before && queue.latency < FAR_AWAY).then(|| Arc::clone(&queue.current));
+        let more_calls = Arc::clone(&queue.more_calls);
         drop(by_name);
-        current.inspect(|task| task.notify_one());
+        if calls > before {
+            more_calls.notify_one();
+        }
         if may_try { Permission::TryOnce } else { Permission::Wait }
     }
 
