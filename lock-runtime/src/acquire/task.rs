@@ -294,6 +294,10 @@ impl<'a> Acquisition<'a> {
         // error now.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
             task.wait_for_change(options.backoff.1.max(CALLER_TIMEOUT)).await;
+            if self.turn.as_ref().is_some_and(Turn::has_come) {
+                // Subscribe afresh: each notification from before this turn would cause a poll.
+                self.claim = TaskClaim::new(&task.acquirer, &self.waiter, self.claim.ttl);
+            }
             return Continue(());
         }
         let now = task.now();

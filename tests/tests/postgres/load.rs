@@ -169,6 +169,24 @@ async fn far_from_the_server_a_waiter_behind_a_short_body_needs_one_request() {
     assert!((CALLS..CALLS * 3 / 2).contains(&acquires), "{acquires}");
 }
 
+/// All waiters are notified when the `LISTEN` connection opens, long before their turn to poll.
+#[tokio::test]
+async fn a_multi_key_waiter_sends_no_request_for_a_notification_from_before_its_turn() {
+    const CALLS: usize = 16;
+    let database = TestDatabase::new();
+    let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(60));
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let call = |number| {
+        let request = locks.lock_all([format!("own:{number}"), "a".to_owned()]);
+        let body = async { tokio::time::sleep(Duration::from_millis(170)).await };
+        request.wait(Duration::from_secs(60)).run(body)
+    };
+    futures_util::future::try_join_all((0..CALLS).map(call)).await.unwrap();
+    // One request joins the wait queue, and one gets the lock.
+    let acquires = proxy.requests_with(r#""do":"acquire""#);
+    assert!((CALLS..CALLS * 3).contains(&acquires), "{acquires}");
+}
+
 #[tokio::test]
 async fn waiters_and_refused_calls_write_nothing() {
     let mut server = PostgresServer::start();
