@@ -78,6 +78,7 @@ pub(crate) struct Granted {
 
 impl Granted {
     /// Builds the lease for this grant. `options` must have the same ttl as the request.
+    #[inline]
     pub(crate) fn lease(&self, claim: Claim, options: &LeaseOptions) -> NewLease {
         NewLease {
             claim,
@@ -232,6 +233,7 @@ impl<'a> Attempt<'a> {
 
 impl Acquirer {
     /// Rejects and releases a grant that arrived after its lease expired or after a shutdown began.
+    #[inline]
     fn check_grant(&self, claim: &Claim, caller: Caller, granted: Granted) -> Result<Granted, NotGranted> {
         let not_granted = if self.context().is_closed_to(caller) {
             NotGranted::ShutDown

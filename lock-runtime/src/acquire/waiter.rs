@@ -38,6 +38,7 @@ pub(crate) type Outcome = Result<LeaseHandle, LockError>;
 impl Waiter {
     /// Creates a waiter and the receiver for its outcome. If the receiver is dropped while it
     /// contains a lease, that lease is released.
+    #[inline]
     pub(crate) fn new(
         keys: Keys,
         options: ResolvedOptions,
