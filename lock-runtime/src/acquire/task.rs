@@ -115,10 +115,14 @@ impl AcquireTask {
 
     /// Delays a multi-key request while this process is about to release the contended key.
     async fn wait_for_expected_release(&self, turn: &Turn<'_>) {
+        // A waiter that has timed out waits briefly too. Under overload all have, and their last
+        // requests would be refused.
+        let overdue_limit = self.now().plus(CALLER_TIMEOUT);
         while let Some(time) = turn.time_to_release(self.now())
-            && self.with_queue(|queue| queue.first().is_some_and(|first| !first.is_overdue()))
+            && let Some(first) = self.with_queue(|queue| queue.first())
+            && (!first.is_overdue() || self.now() < overdue_limit)
         {
-            self.wait_for_change(time).await;
+            self.wait_for_change(time.min(CALLER_TIMEOUT)).await;
         }
     }
 

@@ -317,6 +317,20 @@ async fn a_later_caller_of_another_process_rarely_passes_calls_with_a_key_in_com
     assert!(passes.get() <= 4, "{passes:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_key_in_common_take_one_round_trip_each_at_their_timeout_too() {
+    let ([locks], started) = (managers(RTT).await, Instant::now());
+    let body = async || {
+        sleep(ms(1)).await;
+        started.elapsed()
+    };
+    let call = |account| transfer(&locks, account).wait(ms(500)).run(body());
+    let calls = at_rate(1_000, 3_000, call).await;
+    let began = calls.into_iter().filter_map(|call| call.output.ok());
+    let in_two_seconds = began.filter(|at| (ms(1_000)..ms(3_000)).contains(at)).count();
+    assert!(in_two_seconds >= 2_000 / 50, "{in_two_seconds}");
+}
+
 /// The oldest waiter of each process is always about to time out. If it joined the server's wait
 /// queue, its abandoned position would block the other process's oldest waiter, and so on.
 #[tokio::test(start_paused = true)]
