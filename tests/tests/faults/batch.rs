@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::LostReason;
-use lock_tests::{RedisServer, eventually, spawn, until_waited_for, within};
+use lock_tests::{Fixture, RedisServer, Topology, eventually, poll_until, spawn, until_waited_for, within};
 
 use crate::support::{LATE, LONG, SOON, redis};
 
@@ -153,4 +153,24 @@ async fn a_forbidden_key_fails_no_other_request_of_its_batch() {
     let acquired = join_all(keys.map(read)).await;
     let failed: Vec<_> = (0..LEASES).filter(|number| acquired[*number].is_err()).collect();
     assert_eq!(failed, [20], "{acquired:?}");
+}
+
+#[tokio::test]
+async fn a_cancelled_acquire_that_was_never_sent_causes_no_release() {
+    /// How many acquires a connection has in flight. So many may be released in any case.
+    const IN_FLIGHT: usize = 4_096;
+    let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(1)).await;
+    let (server, locks) = (fixture.server().unwrap(), fixture.manager());
+    fixture.proxies()[0].set_rtt(Duration::from_secs(1));
+    let call = |number| locks.lock(format!("job:{number}")).ttl(LONG).acquire();
+    let sent = eventually("acquires arrive", LATE, async || calls(server, "set") > 0);
+    poll_until(join_all((0..5 * IN_FLIGHT).map(call)), sent).await;
+    // This request follows the others on their connection.
+    locks.inspect("job").await.unwrap();
+    eventually("all locks are free", LATE, async || {
+        !server.keys().iter().any(|key| key.starts_with("lock:job:"))
+    })
+    .await;
+    let (acquires, releases) = (calls(server, "set"), calls(server, "evalsha") + calls(server, "eval"));
+    assert!(releases <= acquires + IN_FLIGHT, "{releases} for {acquires} acquires");
 }

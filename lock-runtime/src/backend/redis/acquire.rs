@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{ToRedisArgs, Value, cmd};
 
-use super::client::batch::{Operation, command};
+use super::client::batch::{Operation, Withdrawal, command};
 use super::client::connection::{CommandError, Connection};
 use super::client::replication::ReplicaConfirmation;
 use super::client::script::{Merge, ScriptCall};
@@ -28,7 +28,7 @@ const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration:
 /// script would block the server for too long.
 const MAX_MERGED_KEYS: usize = 4;
 
-type InFlight = cleanup::InFlight<Connection>;
+type InFlight = cleanup::InFlight<(Connection, Option<Withdrawal>)>;
 
 impl RedisBackend {
     /// Requests the lock. Releases it in the background if the outcome is unknown or the future is
@@ -77,9 +77,16 @@ impl RedisBackend {
                 let connection = self.connection(claim.name(), deadline).await?;
                 match connection.filter(Connection::has_native_commands) {
                     Some(connection) => {
-                        *in_flight = InFlight::Request(connection.clone());
-                        self.acquire_by_commands(&connection, claim, request, deadline, &mut may_hold_lock)
-                            .await?
+                        let withdrawal = connection.withdrawal();
+                        *in_flight = InFlight::Request((connection.clone(), withdrawal.clone()));
+                        self.acquire_by_commands(
+                            (&connection, withdrawal),
+                            claim,
+                            request,
+                            deadline,
+                            &mut may_hold_lock,
+                        )
+                        .await?
                     }
                     None => None,
                 }
@@ -104,7 +111,7 @@ impl RedisBackend {
     async fn run_acquire(
         &self,
         claim: &Claim,
-        script: &ScriptCall,
+        mut script: ScriptCall,
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Value>> {
@@ -112,12 +119,13 @@ impl RedisBackend {
         if topology.is_cluster() || confirmation.is_some() {
             *in_flight = InFlight::Lost;
             return topology
-                .run_unsplit(claim.name(), script, confirmation.as_ref(), deadline)
+                .run_unsplit(claim.name(), &script, confirmation.as_ref(), deadline)
                 .await;
         }
         let connection = topology.connection(claim.name(), deadline).await?;
-        *in_flight = InFlight::Request(connection.clone());
-        unsplit(connection.run_script(script, deadline).await)
+        script.withdrawal = connection.withdrawal();
+        *in_flight = InFlight::Request((connection.clone(), script.withdrawal.clone()));
+        unsplit(connection.run_script(&script, deadline).await)
     }
 
     /// Returns the connection for plain commands, or `None` if the caller must use a script,
@@ -140,7 +148,7 @@ impl RedisBackend {
     /// case, `may_hold_lock` says whether the SET may have succeeded.
     async fn acquire_by_commands(
         &self,
-        connection: &Connection,
+        (connection, withdrawal): (&Connection, Option<Withdrawal>),
         claim: &Claim,
         request: &AcquireRequest,
         deadline: &Deadline,
@@ -150,6 +158,7 @@ impl RedisBackend {
         let acquire = || Operation::SetNx {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
             stream: self.fence_stream(name),
+            withdrawal,
         };
         let mut replies = connection.run(acquire(), deadline).await?;
         let refusal = match (replies.next(), replies.next()) {
@@ -258,7 +267,7 @@ impl RedisBackend {
         let script = self.with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name());
         let script = script.arg(claim_args(claim, request));
         let script = self.with_waiter(script, queue, keep).arg(granted_fences);
-        let reply = unless_forbidden(self.run_acquire(claim, &script, deadline, in_flight).await)?;
+        let reply = unless_forbidden(self.run_acquire(claim, script, deadline, in_flight).await)?;
         reply
             .map(|reply| parse_acquired(&reply, queue.fences, true))
             .transpose()
@@ -287,7 +296,7 @@ impl RedisBackend {
                 .with_sheddable(Sheddable::new(claim.name().as_bytes(), deadline))
                 .with_merge(is_merged.then_some(Merge::InOrder(merge_acquires)));
         }
-        let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
+        let Some(reply) = self.run_acquire(claim, script, deadline, in_flight).await? else {
             return Err(BackendError::transient(
                 "the lock's slot is migrating to another cluster node; retry later",
             ));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use redis::Value;
 
+use super::client::batch::Withdrawal;
 use super::client::connection::Connection;
 use super::client::script::{Merge, ScriptCall};
 use super::key_names::KeyNames;
@@ -24,7 +25,7 @@ pub(super) enum Wake {
 }
 
 impl Server for RedisBackend {
-    type Request = Connection;
+    type Request = (Connection, Option<Withdrawal>);
 
     fn releases(&self) -> &ReleaseRetries {
         &self.0.releases
@@ -56,7 +57,13 @@ impl Server for RedisBackend {
         Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
     }
 
-    fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
+    fn cancel(
+        &self,
+        (connection, withdrawal): Self::Request,
+    ) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
+        if withdrawal.is_some_and(|withdrawal| withdrawal.withdraw()) {
+            return None;
+        }
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
             let script = match claim.value.mode {

@@ -6,8 +6,8 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use futures_util::FutureExt;
@@ -28,7 +28,7 @@ const MAX_OPERATIONS: usize = 32;
 /// At most this many sheddable requests (acquires that may be dropped under overload) are in
 /// flight. The rest wait in the [`Backlog`]. The limit allows 50,000 requests/s at an 80 ms round
 /// trip.
-const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
+pub(super) const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 /// Each `SET NX` is normally followed by a PTTL, in case the lock is held. After this many
 /// successful SETs in a row, batches omit the PTTL. That saves a fifth of the server's time, but a
 /// SET that finds its lock held then needs a second round trip.
@@ -40,6 +40,7 @@ pub(crate) enum Operation {
     SetNx {
         set: Cmd,
         stream: Arc<str>,
+        withdrawal: Option<Withdrawal>,
     },
     /// Deletes the key if it has this value, and replies 1 if it did. Used on servers without a
     /// conditional delete command.
@@ -72,11 +73,31 @@ impl Replies {
     }
 }
 
+/// Settles whether an acquire is sent or withdrawn by its caller: the first decision holds.
+///
+/// A withdrawn acquire needs no release. Under overload, a release for each acquire that timed out
+/// in the [`Backlog`] would leave the server no time for anything else.
+#[derive(Clone, Default)]
+pub(crate) struct Withdrawal(Arc<OnceLock<bool>>);
+
+impl Withdrawal {
+    /// Returns false if it is too late, because the acquire may have been sent.
+    pub(crate) fn withdraw(&self) -> bool {
+        *self.0.get_or_init(|| true)
+    }
+
+    /// Returns false if the acquire was withdrawn, and must not be sent.
+    pub(super) fn begin_send(&self) -> bool {
+        !*self.0.get_or_init(|| false)
+    }
+}
+
 type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
 
 struct Request {
     operation: Operation,
     sheddable: Option<Sheddable>,
+    withdrawal: Option<Withdrawal>,
     /// Receives `None` if the request was dropped because of overload.
     replies: ReplySender,
 }
@@ -122,6 +143,7 @@ impl Batcher {
         &self,
         operation: Operation,
         sheddable: Option<Sheddable>,
+        withdrawal: Option<Withdrawal>,
     ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
@@ -130,6 +152,7 @@ impl Batcher {
         drop(self.requests.send(Request {
             operation,
             sheddable,
+            withdrawal,
             replies: sender,
         }));
         replies.map(|replies| replies.map_err(|_| runtime_ended())?)
@@ -185,7 +208,8 @@ impl RequestQueue<'_> {
             // Return the request, unless it is an acquire (`sheddable`) whose caller was cancelled
             // (`replies` is closed). The cancelled caller may already have sent its cleanup
             // release. If the acquire arrived after that release, nothing would free the lock.
-            if request.sheddable.is_none() || !request.replies.is_closed() {
+            let is_cancelled = request.sheddable.is_some() && request.replies.is_closed();
+            if !is_cancelled && request.withdrawal.as_ref().is_none_or(Withdrawal::begin_send) {
                 return Some(request);
             }
             self.unsent.fetch_sub(1, Ordering::AcqRel);
@@ -292,6 +316,13 @@ async fn deliver(
 }
 
 impl Operation {
+    pub(super) fn take_withdrawal(&mut self) -> Option<Withdrawal> {
+        match self {
+            Self::SetNx { withdrawal, .. } => withdrawal.take(),
+            _ => None,
+        }
+    }
+
     pub(crate) fn set_key(&self) -> Option<&[u8]> {
         match self {
             Self::SetNx { set, .. } => key_of(set),
@@ -376,7 +407,7 @@ impl Batch {
                     places.push(Place::Merged { script: first, index });
                     in_order.push((call, merge));
                 }
-                Operation::SetNx { set, stream } => {
+                Operation::SetNx { set, stream, .. } => {
                     let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
                     commands.add_command(set);
                     if let Some(pttl) = pttl {
@@ -538,16 +569,20 @@ mod tests {
             requests: sender,
             shared,
         };
-        let acquire = |key: &str| {
-            let (set, stream) = (command(("SET", key)), "fences".into());
-            batcher.send(
-                Operation::SetNx { set, stream },
-                Some(Sheddable::new(key.as_bytes(), &deadline)),
-            )
+        let acquire = |key: &str, withdrawal: Option<&Withdrawal>| {
+            let set = Operation::SetNx {
+                set: command(("SET", key)),
+                stream: "fences".into(),
+                withdrawal: None,
+            };
+            let sheddable = Sheddable::new(key.as_bytes(), &deadline);
+            batcher.send(set, Some(sheddable), withdrawal.cloned())
         };
-        drop(acquire("cancelled"));
-        let _wanted = acquire("wanted");
-        drop(batcher.send(Operation::Commands(Vec::new()), None));
+        let (in_time, too_late) = (Withdrawal::default(), Withdrawal::default());
+        drop(acquire("cancelled", None));
+        let _withdrawn = acquire("withdrawn", Some(&in_time));
+        let _wanted = acquire("wanted", Some(&too_late));
+        drop(batcher.send(Operation::Commands(Vec::new()), None, None));
         let mut queue = RequestQueue {
             requests,
             next: None,
@@ -557,9 +592,10 @@ mod tests {
         };
         assert_eq!(queue.pop().unwrap().operation.set_key(), None);
         assert!(queue.pop().is_none() && !queue.has_ready());
+        assert!(in_time.withdraw());
         queue.sheddable_in_flight -= 1;
         assert!(queue.has_ready());
         assert_eq!(queue.pop().unwrap().operation.set_key(), Some(&b"wanted"[..]));
-        assert!(queue.pop().is_none());
+        assert!(queue.pop().is_none() && !too_late.withdraw());
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use redis::{Cmd, RedisError, Value};
 use tokio_util::sync::CancellationToken;
 
-use super::batch::Operation;
+use super::batch::{MAX_SHEDDABLE_IN_FLIGHT, Operation, Withdrawal};
 use super::connection_pool::ConnectionsShared;
 use super::endpoint::Opened;
 use super::error::{CLUSTER_NODE, classify, code, is_forbidden, no_reply};
@@ -108,6 +108,12 @@ impl Connection {
         self.state.in_flight.load(Ordering::Relaxed) > 0
     }
 
+    /// Returns a [`Withdrawal`] if an acquire may have to wait in the backlog. Otherwise it would
+    /// not be worth its allocation.
+    pub(crate) fn withdrawal(&self) -> Option<Withdrawal> {
+        (self.state.in_flight.load(Ordering::Relaxed) >= MAX_SHEDDABLE_IN_FLIGHT).then(Withdrawal::default)
+    }
+
     /// Returns true if the server supports `SET … NX GET`, which can acquire a free lock without a
     /// script.
     pub(crate) fn has_native_commands(&self) -> bool {
@@ -137,7 +143,7 @@ impl Connection {
     /// failover it would otherwise take two round trips, and later calls could overtake it.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         if !self.state.sent_scripts.insert(call) {
-            match self.send(call.by_hash(), call.merge, call.sheddable, deadline).await {
+            match self.send(call.by_hash(), call.merge, Some(call), deadline).await {
                 Err(CommandError::NoScript) => {}
                 // The batcher may have merged this call with others, and one forbidden key fails
                 // them all. Retry this call alone.
@@ -146,7 +152,7 @@ impl Connection {
             }
         }
         let with_source = call.with_source();
-        Box::pin(self.send(&with_source, None, call.sheddable, deadline)).await
+        Box::pin(self.send(&with_source, None, Some(call), deadline)).await
     }
 
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
@@ -157,16 +163,18 @@ impl Connection {
         &self,
         command: &Cmd,
         merge: Option<Merge>,
-        sheddable: Option<Sheddable>,
+        call: Option<&ScriptCall>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
         let reply = pin!(async {
-            if self.is_busy() {
+            let withdrawal = call.and_then(|call| call.withdrawal.clone());
+            if self.is_busy() || withdrawal.is_some() {
+                let sheddable = call.and_then(|call| call.sheddable);
                 let operation = match merge {
                     Some(merge) => Operation::Merged(command.clone(), merge),
                     None => Operation::Command(command.clone()),
                 };
-                let replies = self.state.opened.batcher.send(operation, sheddable).await?;
+                let replies = self.state.opened.batcher.send(operation, sheddable, withdrawal).await?;
                 return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
             }
             let mut multiplexed = self.state.opened.connection.clone();
@@ -181,15 +189,16 @@ impl Connection {
     /// Sends the commands of an operation together, and returns its replies.
     pub(crate) async fn run(
         &self,
-        operation: Operation,
+        mut operation: Operation,
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
         let batcher = &self.state.opened.batcher;
         // Box the large `send_alone` future, so that batched requests do not pay for copying it.
         let replies = pin!(async {
-            if self.is_busy() {
+            let withdrawal = operation.take_withdrawal();
+            if self.is_busy() || withdrawal.is_some() {
                 let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
-                return batcher.send(operation, sheddable).await;
+                return batcher.send(operation, sheddable, withdrawal).await;
             }
             let connection = self.state.opened.connection.clone();
             Box::pin(batcher.send_alone(connection, operation)).await.map(Some)

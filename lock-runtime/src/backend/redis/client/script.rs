@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use redis::{Cmd, Script, ToRedisArgs, cmd};
 
+use super::batch::Withdrawal;
 use crate::backend::backlog::Sheddable;
 
 pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
@@ -39,6 +40,7 @@ pub(crate) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
     pub(super) sheddable: Option<Sheddable>,
+    pub(crate) withdrawal: Option<Withdrawal>,
     pub(super) merge: Option<Merge>,
 }
 
@@ -73,6 +75,7 @@ impl LuaScript {
             script: self,
             by_hash,
             sheddable: None,
+            withdrawal: None,
             merge: None,
         }
     }
