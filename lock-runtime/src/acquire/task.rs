@@ -86,6 +86,11 @@ impl AcquireTask {
         self.acquirer.waiters.with(&self.name, change)
     }
 
+    fn has_overdue(&self) -> bool {
+        self.with_queue(|queue| queue.has_overdue())
+    }
+
+    #[cfg(feature = "once")]
     fn any(&self, condition: fn(&Waiter) -> bool) -> bool {
         self.with_queue(|queue| queue.waiters().any(|waiter| condition(waiter)))
     }
@@ -135,7 +140,11 @@ impl AcquireTask {
             NotGranted::ShutDown => true,
         };
         let (refused, left) = self.with_queue(|queue| {
-            let refused = queue.remove_if(|waiter| is_final || waiter.is_overdue());
+            let refused = if is_final {
+                queue.remove_if(|_| true)
+            } else {
+                queue.remove_overdue()
+            };
             (refused, queue.waiters().len())
         });
         for waiter in refused {
@@ -296,7 +305,7 @@ impl<'a> Acquisition<'a> {
         let Waiter { keys, options, .. } = &*self.waiter;
         // Sleep until it is this task's turn to poll, unless a waiter has timed out and needs its
         // error now.
-        if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
+        if permission == Permission::Wait && !task.has_overdue() {
             task.wait_for_change(options.backoff.1.max(CALLER_TIMEOUT)).await;
             if self.turn.as_ref().is_some_and(Turn::has_come) {
                 // Subscribe afresh: each notification from before this turn would cause a poll.
@@ -537,10 +546,9 @@ impl<'a> Acquisition<'a> {
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
         // Skip the read if no waiter uses `once` (`awaits_result`). Also skip it if a waiter has
-        // timed out (`is_overdue`): that waiter only waits for one more reply, so the next request
-        // must be the acquire. If the acquire is refused, the waiter reads the cached result
-        // itself.
-        if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
+        // timed out: that waiter only waits for one more reply, so the next request must be the
+        // acquire. If the acquire is refused, the waiter reads the cached result itself.
+        if !task.any(|waiter| waiter.options.awaits_result) || task.has_overdue() {
             return;
         }
         let read = context.result_waiters.begin_read();

@@ -21,9 +21,14 @@ const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
 const MIN_BATCH_LIMIT: usize = 128;
 
 /// Large fields are boxed, because every uncontended call moves a queue into a map and out again.
+///
+/// Under overload a queue has 100,000 waiters, so nothing that runs for each call or grant may scan
+/// all of them.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
+    /// The waiters that have timed out. The first is always queued; later ones may have left.
+    overdue: VecDeque<Arc<Waiter>>,
     /// The first waiter is still trying to acquire the lock by itself, without the acquire task.
     first_tries: bool,
     /// The number of semaphore callers that are making their first attempt themselves. They join
@@ -85,6 +90,7 @@ pub(super) enum NextStep {
 
 impl WaitQueue {
     pub(super) fn with_first(waiter: Arc<Waiter>) -> Self {
+        waiter.set_queued(true);
         Self {
             waiters: VecDeque::from([waiter]),
             first_tries: true,
@@ -139,6 +145,7 @@ impl WaitQueue {
     }
 
     pub(super) fn push(&mut self, waiter: Arc<Waiter>) -> Wake {
+        waiter.set_queued(true);
         self.waiters.push_back(waiter);
         self.wake_if(self.waiters.len() == 1)
     }
@@ -150,8 +157,8 @@ impl WaitQueue {
             // A shared, semaphore or multi-key call is not in the queue yet: it joins only after
             // its own attempt. A later call may finish its attempt sooner, so insert this call by
             // its start time instead of appending it.
-            let is_earlier = |other: &Arc<Waiter>| other.started <= waiter.started;
-            let index = self.waiters.iter().rposition(is_earlier).map_or(0, |index| index + 1);
+            let index = self.waiters.partition_point(|other| other.started <= waiter.started);
+            waiter.set_queued(true);
             self.waiters.insert(index, Arc::clone(waiter));
         } else if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
             self.first_tries = false;
@@ -164,11 +171,10 @@ impl WaitQueue {
 
     /// Removes a caller that timed out, was cancelled, or got the lock with its own request.
     pub(super) fn leave(&mut self, waiter: &Arc<Waiter>) -> Wake {
-        let Some(index) = self.index_of(waiter) else {
+        let Some(index) = self.remove(waiter) else {
             return Wake::Nobody;
         };
         let was_trying = index == 0 && std::mem::take(&mut self.first_tries);
-        self.waiters.remove(index);
         // Wake the acquire task so that it serves the next waiter, or exits if no waiter needs it.
         self.wake_if(was_trying || !self.needs_task())
     }
@@ -185,13 +191,14 @@ impl WaitQueue {
             return None;
         }
         waiter.mark_overdue();
+        self.overdue.push_back(Arc::clone(waiter));
         Some(self.wake_if(true))
     }
 
     /// Returns true if `waiter` is in this queue and somebody still requests the lock, so that a
     /// reply may arrive: either the first waiter by itself (`first_tries`), or the acquire task.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
-        self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
+        waiter.is_queued() && (self.first_tries || self.task.is_some())
     }
 
     /// Returns the acquire task's next step. After [`NextStep::End`], a waiter that arrives later
@@ -256,7 +263,7 @@ impl WaitQueue {
         now: BootInstant,
         max: usize,
     ) -> Option<usize> {
-        self.waiters.remove(self.index_of(waiter)?);
+        self.remove(waiter)?;
         (self.holder, self.missing_reply) = (Some(Box::new((holder.clone(), now))), None);
         let in_time = self.waiters.iter().filter(|other| !other.is_overdue());
         Some(in_time.take(max).count())
@@ -270,7 +277,7 @@ impl WaitQueue {
         can_use: impl Fn(&Waiter) -> bool,
     ) -> Option<(Arc<Waiter>, Option<CancellationToken>, Wake)> {
         let waiter = self.first().filter(|waiter| can_use(waiter))?;
-        self.waiters.pop_front();
+        self.remove(&waiter);
         if !self.waiters.is_empty() || self.task.is_none() {
             return Some((waiter, None, Wake::Nobody));
         }
@@ -280,15 +287,39 @@ impl WaitQueue {
         Some((waiter, Some(released), self.wake_if(true)))
     }
 
+    pub(super) fn has_overdue(&self) -> bool {
+        !self.overdue.is_empty()
+    }
+
+    pub(super) fn remove_overdue(&mut self) -> Vec<Arc<Waiter>> {
+        let overdue = std::mem::take(&mut self.overdue);
+        self.remove_all(overdue.into())
+    }
+
+    /// Scans the whole queue, so use it only for rare events such as a shutdown.
     pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Arc<Waiter>> {
-        self.first_tries &= !self.waiters.front().is_some_and(|first| which(first));
-        let mut removed = Vec::new();
-        self.waiters.retain(|waiter| {
-            let is_removed = which(waiter);
-            removed.extend(is_removed.then(|| Arc::clone(waiter)));
-            !is_removed
+        self.remove_all(self.waiters.iter().filter(|waiter| which(waiter)).cloned().collect())
+    }
+
+    /// Removes `waiters`, and returns those that were still queued.
+    fn remove_all(&mut self, mut waiters: Vec<Arc<Waiter>>) -> Vec<Arc<Waiter>> {
+        waiters.retain(|waiter| {
+            let index = self.remove(waiter);
+            self.first_tries &= index != Some(0);
+            index.is_some()
         });
-        removed
+        waiters
+    }
+
+    /// Returns the index that `waiter` had, or `None` if it was not queued.
+    fn remove(&mut self, waiter: &Arc<Waiter>) -> Option<usize> {
+        let index = self.index_of(waiter)?;
+        self.waiters.remove(index);
+        waiter.set_queued(false);
+        while self.overdue.front().is_some_and(|first| !first.is_queued()) {
+            self.overdue.pop_front();
+        }
+        Some(index)
     }
 
     pub(super) fn record_busy(&mut self, holder: Option<&StoredLock>, now: BootInstant) {
@@ -332,6 +363,9 @@ impl WaitQueue {
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
         if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
             return Some(0);
+        }
+        if !waiter.is_queued() {
+            return None;
         }
         // The waiters are only almost sorted by start time, so a binary search gives just a guess.
         // Search outwards from there. Scanning from the front for every waiter would take quadratic
@@ -387,6 +421,21 @@ mod tests {
         assert_eq!(queue.begin_batch(&waiters[0], 1).len(), 1);
         assert!(queue.request_last_reply(&waiters[1], now).is_some());
         assert!(queue.request_last_reply(&waiters[2], now).is_none());
+    }
+
+    #[test]
+    fn a_waiter_counts_as_overdue_only_while_it_is_queued() {
+        let ((mut queue, waiters), now) = (queue_of(4), BootInstant::from_nanos(4));
+        for waiter in &waiters[..3] {
+            assert!(queue.request_last_reply(waiter, now).is_some());
+        }
+        drop(queue.leave(&waiters[1]));
+        let refused: Vec<_> = queue.remove_overdue().iter().map(|waiter| waiter.started).collect();
+        assert_eq!(refused, [waiters[0].started, waiters[2].started]);
+        assert!(!queue.has_overdue());
+        assert!(queue.request_last_reply(&waiters[3], now).is_some() && queue.has_overdue());
+        drop(queue.leave(&waiters[3]));
+        assert!(!queue.has_overdue());
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub(crate) struct Waiter {
     pub(crate) started: BootInstant,
     /// The caller has timed out, and only waits for the reply to its final attempt.
     overdue: AtomicBool,
+    /// True while the caller is in its wait queue. Changed only under the queues' mutex.
+    queued: AtomicBool,
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }
 
@@ -58,6 +60,7 @@ impl Waiter {
             telemetry,
             started,
             overdue: AtomicBool::new(false),
+            queued: AtomicBool::new(false),
             result: Mutex::new(Some(sender)),
         };
         (waiter, receiver)
@@ -78,6 +81,14 @@ impl Waiter {
 
     pub(crate) fn is_overdue(&self) -> bool {
         self.overdue.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_queued(&self) -> bool {
+        self.queued.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_queued(&self, queued: bool) {
+        self.queued.store(queued, Ordering::Release);
     }
 
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {

@@ -107,8 +107,7 @@ impl Acquisition<'_> {
         if !self.is_shared() {
             return self.task.with_queue(|queue| queue.first());
         }
-        let is_own = |waiter: &&Arc<Waiter>| Arc::ptr_eq(waiter, &self.waiter);
-        self.task.with_queue(|queue| queue.waiters().find(is_own).cloned())
+        self.waiter.is_queued().then(|| Arc::clone(&self.waiter))
     }
 
     /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the
