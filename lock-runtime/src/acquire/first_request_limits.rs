@@ -25,13 +25,13 @@ pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no call gets a permit for this long, all waiting calls proceed without one. Either the server
-/// is unreachable, or the calls that hold the permits are not being polled.
+/// If no call gets a permit for this long, the permits in use no longer count. Either the server is
+/// unreachable, or the calls that hold them are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
-    /// [`Self::watch`] closes and replaces this semaphore to let all waiting calls through.
+    /// [`Self::watch`] closes and replaces this semaphore.
     permits: Mutex<Arc<Semaphore>>,
     /// How many calls have got past the limit after waiting. `watch` detects a stall when this
     /// stops growing.
@@ -67,32 +67,41 @@ impl Limit {
         })
     }
 
-    /// Waits for a [`Permit`]. Fails with an overload error at `until`. Returns `Ok(None)` if no
-    /// call gets a permit for [`STUCK_AFTER`]; the caller then proceeds without one.
+    /// Waits for a [`Permit`]. Fails with an overload error at `until`.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
         until: BootInstant,
-    ) -> BackendResult<Option<Permit>> {
-        if let Some(permit) = self.try_pass() {
-            return Ok(Some(permit));
+    ) -> BackendResult<Permit> {
+        loop {
+            if let Some(permit) = self.try_pass() {
+                return Ok(permit);
+            }
+            // Get the semaphore before checking `is_watched`. When a `watch` task ends, it replaces
+            // the semaphore. In the opposite order, this call could see the flag still set and
+            // spawn no task, and then wait on the new semaphore, which no task watches.
+            let permits = self.permits();
+            if !self.is_watched.swap(true, Ordering::AcqRel) {
+                background.spawn(Arc::clone(&self).watch(background.latency.at_least(STUCK_AFTER)));
+            }
+            let permit = background.timeout_at(until, permits.acquire_owned()).await;
+            // An overloaded executor may run this call long after its permit arrived.
+            if background.clock.now() >= until {
+                return Err(overloaded());
+            }
+            if let Ok(permit) = permit.map_err(|_| overloaded())? {
+                self.passed.fetch_add(1, Ordering::Relaxed);
+                return Ok(Permit {
+                    _permit: permit,
+                    _limit: self,
+                });
+            }
         }
-        // Get the semaphore before checking `is_watched`. When a `watch` task ends, it replaces the
-        // semaphore. In the opposite order, this call could see the flag still set and spawn no
-        // task, and then wait on the new semaphore, which no task watches.
-        let permits = self.permits();
-        if !self.is_watched.swap(true, Ordering::AcqRel) {
-            background.spawn(Arc::clone(&self).watch(background.latency.at_least(STUCK_AFTER)));
-        }
-        let permit = background.timeout_at(until, permits.acquire_owned()).await;
-        self.passed.fetch_add(u64::from(permit.is_ok()), Ordering::Relaxed);
-        Ok(permit.map_err(|_| overloaded())?.ok().map(|permit| Permit {
-            _permit: permit,
-            _limit: self,
-        }))
     }
 
-    /// Lets all waiting calls proceed without a permit if none gets one for a whole `interval`.
+    /// Replaces all permits if no call gets one for a whole `interval`. The waiting calls then
+    /// compete for the new ones. Letting all of them through would swamp a process that is only
+    /// slow.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);

@@ -123,7 +123,7 @@ impl Acquirer {
                 .readers(keys.first().name(), context.pending_acquires.len())
         });
         let first_request = match reader_limit.flatten() {
-            Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
+            Some(limit) => Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?),
             None => None,
         };
         // A call that may wait joins the wait queue before its first request, so that later callers
@@ -193,7 +193,7 @@ impl Acquirer {
         key: &Key,
         wait: WaitLimits,
         started: BootInstant,
-    ) -> Result<Option<Permit>, LockError> {
+    ) -> Result<Permit, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
         // Wait for a permit until `until`, without watching for a shutdown. A shutdown fails the
         // calls that hold the permits, which frees the permits and so ends this wait too.

@@ -327,6 +327,16 @@ async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_stall_does_not_let_all_readers_behind_the_limit_through() {
+    const LIMIT: usize = first_request_limits::MAX_READER_REQUESTS;
+    let (backend, manager) = MockBackend::default().manager();
+    let began = Instant::now();
+    drop(tokio::time::timeout(ms(700), readers(&manager, 10 * LIMIT)).await);
+    let after_the_stall = backend.acquired(began).into_iter().filter(|sent| *sent > 0);
+    assert_eq!(after_the_stall.count(), LIMIT);
+}
+
 /// Starts the given number of concurrent `once` calls. Returns each result and when it arrived.
 #[cfg(feature = "once")]
 async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
