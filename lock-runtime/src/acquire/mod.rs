@@ -21,11 +21,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::circuit_breaker::CircuitBreaker;
 use crate::acquire::first_request_limits::{Limit, Permit};
+use crate::acquire::turns::Ticket;
 use crate::acquire::wait_entry::{REPLY_GRACE, WaitEntry};
 use crate::acquire::wait_queues::WaitQueues;
 use crate::acquire::waiter::Waiter;
@@ -44,8 +44,8 @@ use crate::telemetry::Telemetry;
 /// The total time for all requests and retries of a call that does not wait. It leaves a margin,
 /// because the call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// `wait_for_entry` stops waiting for a permit this long before the call's deadline. Any later, the
-/// call would be unlikely to get the lock.
+/// `wait_for_ticket` stops waiting this long before the call's deadline. Any later, the call
+/// would be unlikely to get the lock.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -106,14 +106,14 @@ impl Acquirer {
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
         // `may_skip` is true for an exclusive multi-key call that may wait. Such a call first takes
-        // a permit, which limits how many calls wait for the same key. Further down, it skips its
+        // a ticket, which limits how many tasks wait for the same key. Further down, it skips its
         // first request if one of its keys is known to be held, because the server would refuse
         // that request.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
-        let (_permit, entered) = if may_skip {
-            let permit = Box::pin(self.wait_for_entry(keys, options, started)).await?;
-            (permit, self.clock().now())
+        let (mut ticket, entered) = if may_skip {
+            let ticket = Box::pin(self.wait_for_ticket(keys, options, started)).await?;
+            (ticket, self.clock().now())
         } else {
             (None, started)
         };
@@ -132,7 +132,7 @@ impl Acquirer {
         let position = options.wait.holder.map(join).transpose()?;
         let mut position = match position {
             Some(position) if !position.tries_itself => {
-                drop(first_request);
+                drop((first_request, ticket));
                 return position.wait().await;
             }
             position => position,
@@ -143,7 +143,7 @@ impl Acquirer {
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
             None => {
-                let first_try = pin!(self.try_acquire(keys, options, (started, entered), telemetry()));
+                let first_try = pin!(self.try_acquire(keys, options, (started, entered), &mut ticket, telemetry()));
                 // If this request is slow, the acquire task takes over and may get the lock first.
                 let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
                 match select(first_try, outcome).await {
@@ -171,7 +171,7 @@ impl Acquirer {
         let key = keys.first();
         match (not_granted, position) {
             (NotGranted::Busy(holder), Some(mut position)) if waited < options.wait.holder.unwrap_or_default() => {
-                position.end_first_try(holder)?;
+                position.end_first_try(holder, ticket)?;
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => Err(LockError::held_by(keys, waited, holder)),
@@ -202,25 +202,28 @@ impl Acquirer {
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits for a permit from the semaphore of the most contended of `keys`. That semaphore limits
-    /// how many multi-key calls have an acquire task for the same key. Returns `None` if the call
-    /// may proceed without a permit. Hold the returned permit until the call stops waiting for its
-    /// locks.
-    async fn wait_for_entry(
+    /// Waits until a multi-key call may start an acquire task for the most contended of `keys`.
+    /// Returns `None` if the call may proceed without a ticket.
+    async fn wait_for_ticket(
         &self,
         keys: &Keys,
         options: &ResolvedOptions,
         started: BootInstant,
-    ) -> Result<Option<OwnedSemaphorePermit>, LockError> {
-        let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
+    ) -> Result<Option<Box<Ticket>>, LockError> {
+        let Some(mut ticket) = self.waiters.turns.ticket(keys, options.mode) else {
             return Ok(None);
         };
-        // Wait for a permit without checking for a shutdown or an outage. In both cases, the calls
-        // that hold the permits fail and free them, so this wait ends anyway.
+        // Wait without checking for a shutdown or an outage. In both cases, the admitted calls fail
+        // and drop their tickets, so this wait ends anyway.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
-        if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
-            return Ok(permit.ok());
+        if self
+            .background()
+            .timeout_at(last_entry, ticket.admitted())
+            .await
+            .is_ok()
+        {
+            return Ok(Some(ticket));
         }
         let shutdown = self.context().closed_to(options.caller);
         if self.background().timeout_at(deadline, shutdown).await.is_ok() {
@@ -241,6 +244,7 @@ impl Acquirer {
         keys: &Keys,
         options: &ResolvedOptions,
         (started, entered): (BootInstant, BootInstant),
+        ticket: &mut Option<Box<Ticket>>,
         telemetry: Telemetry,
     ) -> Result<LeaseHandle, NotGranted> {
         let clock = self.clock();
@@ -284,6 +288,7 @@ impl Acquirer {
                 self.report_open_tie(keys, options, &not_granted, &telemetry);
                 return Err(not_granted);
             }
+            *ticket = None;
             if now >= retries_until {
                 // Give up. If `replies_until` has passed too, the last request was cut short by
                 // that deadline. Then report the `previous` failure, if any, because it says more

@@ -17,7 +17,7 @@ use self::admission::Grant;
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim, wall_time};
 use crate::acquire::grant_pace::{SHORT_BODY, is_paced};
 use crate::acquire::reservation::Reservation;
-use crate::acquire::turns::{Permission, Turn, turn_name};
+use crate::acquire::turns::{Permission, Ticket, Turn, turn_name};
 use crate::acquire::wait_queue::{NextStep, WaitQueue};
 use crate::acquire::wait_queues::FENCES_PER_GRANT;
 use crate::acquire::waiter::Waiter;
@@ -45,7 +45,7 @@ const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
 /// `changed` is notified when waiters join or leave.
-pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
+pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>, mut ticket: Option<Box<Ticket>>) {
     let task = AcquireTask {
         acquirer,
         name,
@@ -59,13 +59,14 @@ pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) 
         match step {
             NextStep::Waiter(waiter) => {
                 drop((release, awaited_release));
-                last_claim = Some(Acquisition::new(&task, waiter).run(release_delay).await);
+                last_claim = Some(Acquisition::new(&task, waiter, &mut ticket).run(release_delay).await);
             }
             NextStep::FirstTries => {
                 drop((release, awaited_release));
                 task.wait_for_first_try().await;
             }
             NextStep::End => {
+                drop(ticket);
                 if let Some(release) = release {
                     release.await;
                 }
@@ -224,7 +225,7 @@ impl Drop for TaskClaim<'_> {
 }
 
 /// The series of requests that leads to one grant.
-struct Acquisition<'a> {
+struct Acquisition<'a, 'b> {
     task: &'a AcquireTask,
     /// The first local waiter when this acquisition began. Even if this waiter leaves, its start
     /// time sets the claim's position in the backend's wait queue.
@@ -235,11 +236,12 @@ struct Acquisition<'a> {
     checks: JitteredBackoff,
     failures: JitteredBackoff,
     turn: Option<Turn<'a>>,
+    ticket: &'b mut Option<Box<Ticket>>,
     reservation: Reservation,
 }
 
-impl<'a> Acquisition<'a> {
-    fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
+impl<'a, 'b> Acquisition<'a, 'b> {
+    fn new(task: &'a AcquireTask, waiter: Arc<Waiter>, ticket: &'b mut Option<Box<Ticket>>) -> Self {
         // Some waiters may be nested calls, so use `Caller::InBody` to keep sending requests during
         // a shutdown's grace period.
         let attempt = Attempt::new(&task.acquirer, Caller::InBody).after_refusal(waiter.busy_key.get().copied());
@@ -250,6 +252,7 @@ impl<'a> Acquisition<'a> {
             checks: JitteredBackoff::new(waiter.options.backoff.0, waiter.options.backoff.1),
             failures: JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
             turn: None,
+            ticket,
             reservation: Reservation::default(),
             waiter,
         }
@@ -439,7 +442,7 @@ impl<'a> Acquisition<'a> {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
                 // Give up the turn, so that the next task can poll. The outage may not affect that
                 // task's keys.
-                self.turn = None;
+                (self.turn, *self.ticket) = (None, None);
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
         }
@@ -464,10 +467,13 @@ impl<'a> Acquisition<'a> {
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let busy_key = self.attempt.busy_key.and_then(|index| keys.all().get(index));
-        let Some(key) = busy_key.filter(|_| keys.are_several()) else {
+        let name = busy_key
+            .filter(|_| keys.are_several())
+            .map(|key| turn_name(key, self.waiter.options.mode));
+        self.ticket.take_if(|ticket| Some(&ticket.name) != name.as_ref());
+        let Some(name) = name else {
             return;
         };
-        let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
             // Poll `key` without waiting for a turn. This call already holds another contended lock
             // as part of its reservation, so any delay here would also delay the waiters of that

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::acquire::grant_pace::{GrantPace, SHORT_BODY};
 use crate::background::clock::{BootInstant, Clock};
@@ -40,10 +40,13 @@ pub(super) struct Turns {
 /// The acquire tasks that wait for their turn to poll one lock. The task that is polling keeps its
 /// turn even if a task with an older call arrives, because it already has a position in the
 /// server's wait queue.
-#[derive(Default)]
+///
+/// The queue lasts as long as a call has a [`Ticket`] for it, even if no task polls. In an
+/// overloaded process, all tasks can end before the next calls run. Without the queue, all of those
+/// calls would then send a request at once.
 struct TurnQueue {
-    /// Wakes the task whose turn it is.
-    current: Arc<Notify>,
+    /// Wakes the task whose turn it is. `None` if no task polls the lock.
+    current: Option<Arc<Notify>>,
     waiting: BTreeMap<Priority, WaitingTask>,
     /// The total number of calls that the tasks in `waiting` serve.
     calls: u64,
@@ -58,36 +61,70 @@ struct TurnQueue {
     /// no acquire before then, so that its acquire follows the release and saves a round trip.
     release_expected_by: Option<BootInstant>,
     pace: GrantPace,
-    entry: Entry,
+    /// Limits how many calls for this key have an acquire task.
+    task_permits: Arc<Semaphore>,
+    tickets: usize,
 }
 
-/// Limits how many calls for this key may start an acquire task. Each of them needs a permit of
-/// this semaphore.
+impl TurnQueue {
+    fn new() -> Self {
+        Self {
+            current: None,
+            waiting: BTreeMap::new(),
+            calls: 0,
+            more_calls: Arc::default(),
+            last_number: 0,
+            holder: None,
+            latency: Duration::ZERO,
+            release_expected_by: None,
+            pace: GrantPace::default(),
+            task_permits: Arc::new(Semaphore::new(MAX_CALLS_WITH_TASKS)),
+            tickets: 0,
+        }
+    }
+
+    /// Counts the calls that wait for a permit.
+    fn calls_without_task(&self) -> u64 {
+        let with_permit = MAX_CALLS_WITH_TASKS - self.task_permits.available_permits();
+        self.tickets.saturating_sub(with_permit) as u64
+    }
+
+    fn len(&self) -> u64 {
+        self.waiting.len() as u64 + self.calls_without_task()
+    }
+
+    fn is_unused(&self) -> bool {
+        self.current.is_none() && self.tickets == 0
+    }
+}
+
+/// A call's place in line for starting an acquire task that polls a contended key.
 ///
-/// Once no task polls the key, the `Entry` is dropped. That closes the semaphore, so all calls that
-/// wait for a permit proceed. Otherwise they would stay blocked by calls that now wait for other
-/// keys but still hold their permits.
-struct Entry(Arc<Semaphore>);
+/// The call passes the ticket on to its task. Drop it as soon as something other than that key
+/// delays the call, or it would block calls that could get their locks.
+pub(crate) struct Ticket {
+    turns: Arc<Turns>,
+    pub(super) name: String,
+    task_permits: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
+}
 
-impl Entry {
-    /// Counts the calls that wait for a permit. This `Entry`, each permit holder and each waiting
-    /// call own one reference to the `Arc`. Subtracting the first two from the reference count
-    /// leaves the waiting calls.
-    fn waiting_calls(&self) -> u64 {
-        let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
-        (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
+impl Ticket {
+    /// Waits until the key has fewer than [`MAX_CALLS_WITH_TASKS`] tasks.
+    pub(super) async fn admitted(&mut self) {
+        self.permit = Arc::clone(&self.task_permits).acquire_owned().await.ok();
     }
 }
 
-impl Default for Entry {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MAX_CALLS_WITH_TASKS)))
-    }
-}
-
-impl Drop for Entry {
+impl Drop for Ticket {
     fn drop(&mut self) {
-        self.0.close();
+        let mut by_name = self.turns.by_name.lock();
+        if let Some(queue) = by_name.get_mut(&self.name) {
+            queue.tickets -= 1;
+            if queue.is_unused() {
+                by_name.remove(&self.name);
+            }
+        }
     }
 }
 
@@ -144,17 +181,24 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that limits how many calls for one key may start an acquire task. Each
-    /// key that a task polls has such a semaphore, and this picks the key in `keys` with the most
-    /// waiting tasks. Returns `None` if no task polls any of `keys`.
-    pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
-        let by_name = self.by_name.lock();
+    /// Returns a ticket for the most contended of `keys`, or `None` if none is known to be
+    /// contended.
+    pub(super) fn ticket(self: &Arc<Self>, keys: &Keys, mode: LockMode) -> Option<Box<Ticket>> {
+        let mut by_name = self.by_name.lock();
         if by_name.is_empty() {
             return None;
         }
-        let queues = keys.all().iter().filter_map(|key| by_name.get(&turn_name(key, mode)));
-        let longest = queues.max_by_key(|queue| queue.waiting.len())?;
-        Some(Arc::clone(&longest.entry.0))
+        let names = keys.all().iter().map(|key| turn_name(key, mode));
+        let lengths = names.filter_map(|name| Some((by_name.get(&name).map(TurnQueue::len)?, name)));
+        let (_, name) = lengths.max_by_key(|(len, _)| *len)?;
+        let queue = by_name.get_mut(&name)?;
+        queue.tickets += 1;
+        Some(Box::new(Ticket {
+            turns: Arc::clone(self),
+            task_permits: Arc::clone(&queue.task_permits),
+            name,
+            permit: None,
+        }))
     }
 
     /// Call this just before releasing `keys`. If the latency is high, it wakes the waiting tasks
@@ -173,7 +217,7 @@ impl Turns {
                 .filter(|queue| queue.latency >= FAR_AWAY)
             {
                 queue.release_expected_by = Some(clock.now().plus(SHORT_BODY));
-                woken.push(Arc::clone(&queue.current));
+                woken.extend(queue.current.clone());
             }
         }
         drop(by_name);
@@ -184,7 +228,8 @@ impl Turns {
     /// comes, unless it comes immediately.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
-        let priority = if let Some(queue) = by_name.get_mut(name) {
+        let queue = by_name.entry(name.to_owned()).or_insert_with(TurnQueue::new);
+        let priority = if queue.current.is_some() {
             queue.last_number += 1;
             let priority = (started, queue.last_number);
             let task = WaitingTask {
@@ -195,7 +240,7 @@ impl Turns {
             queue.waiting.insert(priority, task);
             priority
         } else {
-            by_name.entry(name.to_owned()).or_default().current = Arc::clone(wake);
+            queue.current = Some(Arc::clone(wake));
             (started, 0)
         };
         Turn {
@@ -229,7 +274,7 @@ impl Turn<'_> {
         };
         let Some(task) = queue.waiting.get_mut(&self.priority) else {
             return Permission::Queue {
-                calls_behind: queue.calls + queue.entry.waiting_calls(),
+                calls_behind: queue.calls + queue.calls_without_task(),
             };
         };
         let before = std::mem::replace(&mut task.calls, calls);
@@ -309,13 +354,37 @@ impl Drop for Turn<'_> {
             queue.calls -= task.calls;
         } else if let Some((_, WaitingTask { wake, calls, .. })) = queue.waiting.pop_first() {
             queue.calls -= calls;
-            queue.current = Arc::clone(&wake);
+            queue.current = Some(Arc::clone(&wake));
             drop(by_name);
             wake.notify_one();
         } else {
-            let unused = by_name.remove(&self.name);
-            drop(by_name);
-            drop(unused);
+            queue.current = None;
+            if queue.is_unused() {
+                by_name.remove(&self.name);
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn the_limit_on_tasks_lasts_until_the_last_ticket_is_dropped() {
+        let (turns, keys) = (Arc::<Turns>::default(), Keys::from(Key::from("k")));
+        let ticket = || turns.ticket(&keys, LockMode::Exclusive);
+        let name = turn_name(keys.first(), LockMode::Exclusive);
+        let turn = turns.join(&name, BootInstant::from_nanos(0), &Arc::default());
+        let mut tickets: Vec<_> = (0..=MAX_CALLS_WITH_TASKS).map(|_| ticket().unwrap()).collect();
+        drop(turn);
+        let admitted = tickets
+            .iter_mut()
+            .filter_map(|ticket| tokio::task::unconstrained(ticket.admitted()).now_or_never());
+        assert_eq!(admitted.count(), MAX_CALLS_WITH_TASKS);
+        drop(tickets);
+        assert!(ticket().is_none());
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
+use crate::acquire::turns::Ticket;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::{Outcome, Waiter};
 use crate::acquire::{Acquirer, task};
@@ -56,17 +57,24 @@ impl<'a> WaitEntry<'a> {
     }
 
     /// Lets the acquire task take over, after the caller's first request found the lock held by
-    /// `holder`.
+    /// `holder`. If this starts a task, that task keeps the `ticket`.
     ///
     /// # Errors
     ///
     /// [`LockError::ShutDown`] if the manager is shutting down.
-    pub(crate) fn end_first_try(&mut self, holder: Option<StoredLock>) -> Result<(), LockError> {
+    pub(crate) fn end_first_try(
+        &mut self,
+        holder: Option<StoredLock>,
+        ticket: Option<Box<Ticket>>,
+    ) -> Result<(), LockError> {
         if let Some(holder) = &holder {
             self.waiter.busy_key.get_or_init(|| holder.key_index);
         }
         let acquirer = self.acquirer;
-        self.wake(acquirer.waiters.end_first_try(&self.waiter, acquirer.context())?);
+        self.wake_with(
+            acquirer.waiters.end_first_try(&self.waiter, acquirer.context())?,
+            ticket,
+        );
         self.end_first_request();
         self.with_queue(|queue| queue.record_busy(holder.as_ref(), acquirer.clock().now()));
         Ok(())
@@ -154,11 +162,20 @@ impl<'a> WaitEntry<'a> {
     }
 
     fn wake(&self, wake: Wake) {
+        self.wake_with(wake, None);
+    }
+
+    fn wake_with(&self, wake: Wake, ticket: Option<Box<Ticket>>) {
         match wake {
             Wake::Nobody => {}
             Wake::Task(task) => task.notify_one(),
             Wake::NewTask(changed) => {
-                let run = task::run(self.acquirer.clone(), self.waiter.queue_name().to_owned(), changed);
+                let run = task::run(
+                    self.acquirer.clone(),
+                    self.waiter.queue_name().to_owned(),
+                    changed,
+                    ticket,
+                );
                 self.acquirer.background().spawn(run);
             }
         }

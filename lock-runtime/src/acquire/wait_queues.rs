@@ -45,7 +45,7 @@ pub(crate) struct WaitQueues {
     /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
     /// order keeps simulation tests deterministic.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
-    pub(super) turns: Turns,
+    pub(super) turns: Arc<Turns>,
     pub(crate) limits: FirstRequestLimits,
 }
 

@@ -38,7 +38,7 @@ pub(super) enum Grant {
     InBatch,
 }
 
-impl Acquisition<'_> {
+impl Acquisition<'_, '_> {
     /// Gives the grant to the first waiter, and sends a batch of acquires for the waiters that can
     /// share the lock. Returns `Continue` if the first waiter needs another request.
     pub(super) async fn admit(&mut self, granted: Granted) -> ControlFlow<()> {

@@ -374,6 +374,32 @@ async fn an_operator_sees_all_calls_of_a_burst_that_is_too_large_for_a_task_each
     poll_until(join_all((0..CALLS).map(call)), inspect).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_burst_that_waits_for_another_key_does_not_block_its_key_in_common() {
+    const CALLS: u32 = 1_100;
+    let [locks, other] = managers(RTT).await;
+    let _stock = other.lock("stock").acquire().await.unwrap();
+    let holder = job(&other).acquire().await.unwrap();
+    let call = async |account| {
+        // The burst finds `job` known as busy, and learns about `stock` only after its release.
+        sleep(RTT * 4).await;
+        let keys = [format!("account:{account}"), "job".to_owned(), "stock".to_owned()];
+        locks.lock_all(keys).wait(ms(600_000)).acquire().await
+    };
+    let release = async {
+        sleep(RTT * 8).await;
+        holder.release().await.unwrap();
+    };
+    let others = async {
+        join(hold(transfer(&locks, 0), Duration::ZERO), release).await;
+        let started = Instant::now();
+        let (began, _) = hold(transfer(&locks, 0), Duration::ZERO).await;
+        // Each earlier call has at most one turn.
+        assert!(began - started < RTT * 3 * CALLS, "{:?}", began - started);
+    };
+    poll_until(join_all((1..=CALLS).map(call)), others).await;
+}
+
 /// Redlock servers, whose host names are their indices.
 struct Group([Remote; 3]);
 
