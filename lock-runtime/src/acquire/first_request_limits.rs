@@ -1,12 +1,12 @@
-//! Limits how many `once` calls, multi-key calls, and readers of one lock send their first request
-//! at the same time. These requests bypass the wait queue.
+//! Limits how many `once` calls, and how many readers of one lock, send their first request at the
+//! same time. These requests bypass the wait queue.
 //!
 //! Without a limit, a burst would waste time building requests that the backend rejects as
 //! overload.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -24,9 +24,6 @@ pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192
 /// trip, this limit allows 25,000 calls per second, about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
-/// The same for the first requests of multi-key calls. If a burst has a key in common, the first
-/// replies reveal that, and the calls behind this limit send no first request at all.
-pub(super) const MAX_MULTI_KEY_REQUESTS: usize = MAX_READER_REQUESTS / 4;
 
 /// If no call gets a permit for this long, the permits in use no longer count. Either the server is
 /// unreachable, or the calls that hold them are not being polled.
@@ -128,18 +125,13 @@ pub(crate) struct FirstRequestLimits {
     /// Limits how many `once` calls check for a cached result at the same time. Only a call's first
     /// read counts, so calls that are waiting for a lock do not use up the limit.
     #[cfg(feature = "once")]
-    result_reads: OnceLock<Arc<Limit>>,
-    multi_key: OnceLock<Arc<Limit>>,
+    result_reads: std::sync::OnceLock<Arc<Limit>>,
 }
 
 impl FirstRequestLimits {
     #[cfg(feature = "once")]
     pub(crate) fn result_reads(&self) -> &Arc<Limit> {
         self.result_reads.get_or_init(|| Limit::new(MAX_RESULT_READS))
-    }
-
-    pub(super) fn multi_key(&self) -> &Arc<Limit> {
-        self.multi_key.get_or_init(|| Limit::new(MAX_MULTI_KEY_REQUESTS))
     }
 
     /// Returns the limit for readers of the lock `name`. Returns `None` if the manager has too few

@@ -105,30 +105,27 @@ impl Acquirer {
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // `may_skip` is true for an exclusive multi-key call that may wait. If one of its keys is
-        // contended, such a call first waits with a ticket, which limits how many tasks poll that
-        // key. Further down, it skips its first request if one of its keys is known to be held,
-        // because the server would refuse that request.
+        // `may_skip` is true for an exclusive multi-key call that may wait. Such a call first takes
+        // a ticket, which limits how many tasks wait for the same key. Further down, it skips its
+        // first request if one of its keys is known to be held, because the server would refuse
+        // that request.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
-        let take_ticket = || may_skip.then(|| self.waiters.turns.ticket(keys, options.mode))?;
-        let (limits, mut ticket) = (&self.waiters.limits, take_ticket());
-        let limit = match options.mode {
-            LockMode::Shared => limits.readers(keys.first().name(), context.pending_acquires.len()),
-            _ => (keys.are_several() && ticket.is_none()).then(|| Arc::clone(limits.multi_key())),
+        let (mut ticket, entered) = if may_skip {
+            let ticket = Box::pin(self.wait_for_ticket(keys, options, started)).await?;
+            (ticket, self.clock().now())
+        } else {
+            (None, started)
         };
-        let mut first_request = limit.as_ref().and_then(Limit::try_pass);
-        if let Some(limit) = limit.filter(|_| first_request.is_none()) {
-            first_request = Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?);
-            // Earlier calls may have found a key contended in the meantime.
-            ticket = take_ticket();
-        }
-        if let Some(waiting) = ticket {
-            // This wait may be long, and must not delay calls for other keys.
-            first_request = None;
-            ticket = Box::pin(self.wait_for_ticket(waiting, keys, options, started)).await?;
-        }
-        let entered = if may_skip { self.clock().now() } else { started };
+        let reader_limit = (options.mode == LockMode::Shared).then(|| {
+            self.waiters
+                .limits
+                .readers(keys.first().name(), context.pending_acquires.len())
+        });
+        let first_request = match reader_limit.flatten() {
+            Some(limit) => Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?),
+            None => None,
+        };
         // A call that may wait joins the wait queue before its first request, so that later callers
         // queue behind it.
         let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
@@ -205,15 +202,17 @@ impl Acquirer {
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits until a multi-key call may start an acquire task for the key of `ticket`. Returns
-    /// `None` if the call may proceed without the ticket.
+    /// Waits until a multi-key call may start an acquire task for the most contended of `keys`.
+    /// Returns `None` if the call may proceed without a ticket.
     async fn wait_for_ticket(
         &self,
-        mut ticket: Box<Ticket>,
         keys: &Keys,
         options: &ResolvedOptions,
         started: BootInstant,
     ) -> Result<Option<Box<Ticket>>, LockError> {
+        let Some(mut ticket) = self.waiters.turns.ticket(keys, options.mode) else {
+            return Ok(None);
+        };
         // Wait without checking for a shutdown or an outage. In both cases, the admitted calls fail
         // and drop their tickets, so this wait ends anyway.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());

@@ -337,21 +337,6 @@ async fn a_stall_does_not_let_all_readers_behind_the_limit_through() {
     assert_eq!(after_the_stall.count(), LIMIT);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_burst_of_multi_key_calls_sends_its_first_requests_in_waves() {
-    const LIMIT: usize = first_request_limits::MAX_MULTI_KEY_REQUESTS;
-    let replies = (0..2 * 3 * LIMIT).map(|_| (ms(100), Ok(granted())));
-    let (backend, manager) = MockBackend::default().acquires(replies).manager();
-    let (locks, began) = (crate::LockManager(manager), Instant::now());
-    let call = |id| locks.lock_all([format!("from:{id}"), format!("to:{id}")]).acquire();
-    let _guards = futures_util::future::try_join_all((0..3 * LIMIT).map(call))
-        .await
-        .unwrap();
-    // This backend takes one request for each key, one after the other.
-    let waves = [0, 100, 200, 300, 400, 500].map(|sent| [sent; LIMIT]);
-    assert_eq!(backend.acquired(began), waves.concat());
-}
-
 /// Starts the given number of concurrent `once` calls. Returns each result and when it arrived.
 #[cfg(feature = "once")]
 async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
