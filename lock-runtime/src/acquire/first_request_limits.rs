@@ -2,7 +2,7 @@
 //! same time. These requests bypass the wait queue.
 //!
 //! Without a limit, a burst would waste time building requests that the backend rejects as
-//! overload.
+//! overload. [`turns`](super::turns) limits the acquire tasks for one key in the same way.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,17 +29,31 @@ pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 /// unreachable, or the calls that hold them are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
+/// What happens to the waiting calls if none gets a permit for [`STUCK_AFTER`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnStall {
+    /// They compete for new permits. Letting all through would swamp a process that is only slow.
+    Renew,
+    /// All proceed. For a limit across locks, where one hanging cluster node must not delay the
+    /// calls for other nodes.
+    #[cfg(feature = "once")]
+    Lift,
+}
+
 pub(crate) struct Limit {
     capacity: usize,
+    on_stall: OnStall,
     /// [`Self::watch`] closes and replaces this semaphore.
     permits: Mutex<Arc<Semaphore>>,
     /// How many calls have got past the limit after waiting. `watch` detects a stall when this
     /// stops growing.
     passed: AtomicU64,
     is_watched: AtomicBool,
+    /// While this is set, it is no stall if no call gets a permit.
+    expects_delay: AtomicBool,
 }
 
-/// Allows one call to send its first request. Keeps the `Limit` alive, because
+/// Allows one call to proceed. Keeps the `Limit` alive, because
 /// `FirstRequestLimits::readers` holds only a `Weak`.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
@@ -47,13 +61,27 @@ pub(crate) struct Permit {
 }
 
 impl Limit {
-    fn new(capacity: usize) -> Arc<Self> {
+    pub(super) fn for_one_lock(capacity: usize) -> Arc<Self> {
+        Self::new(capacity, OnStall::Renew)
+    }
+
+    fn new(capacity: usize, on_stall: OnStall) -> Arc<Self> {
         Arc::new(Self {
             capacity,
+            on_stall,
             permits: Mutex::new(Arc::new(Semaphore::new(capacity))),
             passed: AtomicU64::new(0),
             is_watched: AtomicBool::new(false),
+            expects_delay: AtomicBool::new(false),
         })
+    }
+
+    pub(super) fn expect_delay(&self, expects: bool) {
+        self.expects_delay.store(expects, Ordering::Relaxed);
+    }
+
+    pub(super) fn permits_in_use(&self) -> usize {
+        self.capacity - self.permits.lock().available_permits()
     }
 
     fn permits(&self) -> Arc<Semaphore> {
@@ -67,15 +95,16 @@ impl Limit {
         })
     }
 
-    /// Waits for a [`Permit`]. Fails with an overload error at `until`.
+    /// Waits for a [`Permit`]. Fails with an overload error at `until`. Returns `Ok(None)` if the
+    /// call may proceed without one; see [`OnStall`].
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
         until: BootInstant,
-    ) -> BackendResult<Permit> {
+    ) -> BackendResult<Option<Permit>> {
         loop {
             if let Some(permit) = self.try_pass() {
-                return Ok(permit);
+                return Ok(Some(permit));
             }
             // Get the semaphore before checking `is_watched`. When a `watch` task ends, it replaces
             // the semaphore. In the opposite order, this call could see the flag still set and
@@ -91,22 +120,23 @@ impl Limit {
             }
             if let Ok(permit) = permit.map_err(|_| overloaded())? {
                 self.passed.fetch_add(1, Ordering::Relaxed);
-                return Ok(Permit {
+                return Ok(Some(Permit {
                     _permit: permit,
                     _limit: self,
-                });
+                }));
+            }
+            if self.on_stall != OnStall::Renew {
+                return Ok(None);
             }
         }
     }
 
-    /// Replaces all permits if no call gets one for a whole `interval`. The waiting calls then
-    /// compete for the new ones. Letting all of them through would swamp a process that is only
-    /// slow.
+    /// Replaces all permits if no call gets one for a whole `interval`.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);
             tokio::time::sleep(interval).await;
-            if self.passed.load(Ordering::Relaxed) == before {
+            if self.passed.load(Ordering::Relaxed) == before && !self.expects_delay.load(Ordering::Relaxed) {
                 break;
             }
         }
@@ -131,7 +161,8 @@ pub(crate) struct FirstRequestLimits {
 impl FirstRequestLimits {
     #[cfg(feature = "once")]
     pub(crate) fn result_reads(&self) -> &Arc<Limit> {
-        self.result_reads.get_or_init(|| Limit::new(MAX_RESULT_READS))
+        self.result_reads
+            .get_or_init(|| Limit::new(MAX_RESULT_READS, OnStall::Lift))
     }
 
     /// Returns the limit for readers of the lock `name`. Returns `None` if the manager has too few
@@ -149,7 +180,7 @@ impl FirstRequestLimits {
             let len = by_name.len();
             by_name.reserve(len);
         }
-        let limit = Limit::new(MAX_READER_REQUESTS);
+        let limit = Limit::for_one_lock(MAX_READER_REQUESTS);
         by_name.insert(name.to_owned(), Arc::downgrade(&limit));
         Some(limit)
     }

@@ -123,7 +123,7 @@ impl Acquirer {
                 .readers(keys.first().name(), context.pending_acquires.len())
         });
         let first_request = match reader_limit.flatten() {
-            Some(limit) => Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?),
+            Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
             None => None,
         };
         // A call that may wait joins the wait queue before its first request, so that later callers
@@ -193,7 +193,7 @@ impl Acquirer {
         key: &Key,
         wait: WaitLimits,
         started: BootInstant,
-    ) -> Result<Permit, LockError> {
+    ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
         // Wait for a permit until `until`, without watching for a shutdown. A shutdown fails the
         // calls that hold the permits, which frees the permits and so ends this wait too.
@@ -217,12 +217,7 @@ impl Acquirer {
         // and drop their tickets, so this wait ends anyway.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
-        if self
-            .background()
-            .timeout_at(last_entry, ticket.admitted())
-            .await
-            .is_ok()
-        {
+        if ticket.admit(self.background(), last_entry).await {
             return Ok(Some(ticket));
         }
         let shutdown = self.context().closed_to(options.caller);

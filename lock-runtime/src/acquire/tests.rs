@@ -380,6 +380,19 @@ async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call
 
 #[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
+async fn reads_that_hang_delay_a_call_with_once_for_one_stall_only() {
+    const CROWD: usize = 10 * first_request_limits::MAX_RESULT_READS;
+    let (backend, manager) = MockBackend::default().manager();
+    let hanging = (0..CROWD).map(|_| (LONG, Ok(None)));
+    let cached = (ms(10), Ok(Some(r#"{"value":7}"#.to_owned())));
+    backend.results.lock().unwrap().extend(hanging.chain([cached]));
+    let calls = once_calls(manager, CROWD + 1).await;
+    let served = calls.into_iter().filter_map(|(output, took)| output.ok().map(|_| took));
+    assert_eq!(served.collect::<Vec<_>>(), [ms(510)]);
+}
+
+#[cfg(feature = "once")]
+#[tokio::test(start_paused = true)]
 async fn neither_a_burst_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
     const CROWD: usize = 3 * first_request_limits::MAX_RESULT_READS;
     for (keys, expected) in [(1, ms(10)), (CROWD, ms(510))] {

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 
+use crate::acquire::first_request_limits::{Limit, Permit};
 use crate::acquire::grant_pace::{GrantPace, SHORT_BODY};
 use crate::background::clock::{BootInstant, Clock};
+use crate::background::runtime::BackgroundRuntime;
 use crate::holder::{StoredLock, token_of};
 use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
@@ -61,8 +63,9 @@ struct TurnQueue {
     /// no acquire before then, so that its acquire follows the release and saves a round trip.
     release_expected_by: Option<BootInstant>,
     pace: GrantPace,
-    /// Limits how many calls for this key have an acquire task.
-    task_permits: Arc<Semaphore>,
+    /// Limits how many calls for this key have an acquire task. It can stall only while no task
+    /// polls: then the permits are with calls that are not being polled.
+    task_permits: Arc<Limit>,
     tickets: usize,
 }
 
@@ -78,15 +81,14 @@ impl TurnQueue {
             latency: Duration::ZERO,
             release_expected_by: None,
             pace: GrantPace::default(),
-            task_permits: Arc::new(Semaphore::new(MAX_CALLS_WITH_TASKS)),
+            task_permits: Limit::for_one_lock(MAX_CALLS_WITH_TASKS),
             tickets: 0,
         }
     }
 
     /// Counts the calls that wait for a permit.
     fn calls_without_task(&self) -> u64 {
-        let with_permit = MAX_CALLS_WITH_TASKS - self.task_permits.available_permits();
-        self.tickets.saturating_sub(with_permit) as u64
+        self.tickets.saturating_sub(self.task_permits.permits_in_use()) as u64
     }
 
     fn len(&self) -> u64 {
@@ -105,14 +107,16 @@ impl TurnQueue {
 pub(crate) struct Ticket {
     turns: Arc<Turns>,
     pub(super) name: String,
-    task_permits: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
+    task_permits: Arc<Limit>,
+    permit: Option<Permit>,
 }
 
 impl Ticket {
-    /// Waits until the key has fewer than [`MAX_CALLS_WITH_TASKS`] tasks.
-    pub(super) async fn admitted(&mut self) {
-        self.permit = Arc::clone(&self.task_permits).acquire_owned().await.ok();
+    /// Waits until the key has fewer than [`MAX_CALLS_WITH_TASKS`] tasks. Returns false if that is
+    /// not before `until`.
+    pub(super) async fn admit(&mut self, background: &BackgroundRuntime, until: BootInstant) -> bool {
+        let passed = Arc::clone(&self.task_permits).pass(background, until).await;
+        passed.map(|permit| self.permit = permit).is_ok()
     }
 }
 
@@ -241,6 +245,7 @@ impl Turns {
             priority
         } else {
             queue.current = Some(Arc::clone(wake));
+            queue.task_permits.expect_delay(true);
             (started, 0)
         };
         Turn {
@@ -359,6 +364,7 @@ impl Drop for Turn<'_> {
             wake.notify_one();
         } else {
             queue.current = None;
+            queue.task_permits.expect_delay(false);
             if queue.is_unused() {
                 by_name.remove(&self.name);
             }
@@ -369,22 +375,51 @@ impl Drop for Turn<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use tokio::time::Instant;
 
     use super::*;
 
-    #[test]
-    fn the_limit_on_tasks_lasts_until_the_last_ticket_is_dropped() {
-        let (turns, keys) = (Arc::<Turns>::default(), Keys::from(Key::from("k")));
-        let ticket = || turns.ticket(&keys, LockMode::Exclusive);
+    /// Returns the turn of a task that polls a key, and more tickets for that key than can be
+    /// admitted.
+    fn crowd<'a>(turns: &'a Arc<Turns>, keys: &Keys) -> (Turn<'a>, Vec<Ticket>) {
         let name = turn_name(keys.first(), LockMode::Exclusive);
         let turn = turns.join(&name, BootInstant::from_nanos(0), &Arc::default());
-        let mut tickets: Vec<_> = (0..=MAX_CALLS_WITH_TASKS).map(|_| ticket().unwrap()).collect();
+        let tickets = (0..=MAX_CALLS_WITH_TASKS).map(|_| *turns.ticket(keys, LockMode::Exclusive).unwrap());
+        (turn, tickets.collect())
+    }
+
+    fn admit_at_once(tickets: &mut [Ticket], background: &BackgroundRuntime) -> usize {
+        let until = background.clock.now().plus(Duration::from_secs(1));
+        let admit = |ticket: &mut Ticket| ticket.admit(background, until).now_or_never();
+        tickets.iter_mut().filter_map(admit).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_on_tasks_lasts_until_the_last_ticket_is_dropped() {
+        let background = BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current());
+        let (turns, keys) = (Arc::<Turns>::default(), Keys::from(Key::from("k")));
+        let (turn, mut tickets) = crowd(&turns, &keys);
         drop(turn);
-        let admitted = tickets
-            .iter_mut()
-            .filter_map(|ticket| tokio::task::unconstrained(ticket.admitted()).now_or_never());
-        assert_eq!(admitted.count(), MAX_CALLS_WITH_TASKS);
+        assert_eq!(admit_at_once(&mut tickets, &background), MAX_CALLS_WITH_TASKS);
         drop(tickets);
-        assert!(ticket().is_none());
+        assert!(turns.ticket(&keys, LockMode::Exclusive).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_are_not_polled_stop_counting_once_no_task_polls() {
+        let background = BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current());
+        let (turns, keys) = (Arc::<Turns>::default(), Keys::from(Key::from("k")));
+        let (turn, mut tickets) = crowd(&turns, &keys);
+        admit_at_once(&mut tickets, &background);
+        let (began, until) = (Instant::now(), background.clock.now().plus(Duration::from_secs(60)));
+        let polls = async {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            drop(turn);
+        };
+        let last = async {
+            assert!(tickets[MAX_CALLS_WITH_TASKS].admit(&background, until).await);
+            began.elapsed().as_secs()
+        };
+        assert_eq!(tokio::join!(polls, last).1, 5);
     }
 }

@@ -147,7 +147,7 @@ impl LockManager {
         let started = clock.now();
         let passed = acquirer.pass_limit(Arc::clone(limit), key, wait, started);
         let permit = Box::pin(unconstrained(passed)).await?;
-        Ok((Some(permit), clock.now().since(started)))
+        Ok((permit, clock.now().since(started)))
     }
 
     /// Acquires the lock, unless a result is cached for `key`. A cached result is returned as
