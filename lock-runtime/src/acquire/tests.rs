@@ -1,6 +1,7 @@
 //! Tests when and how long an acquire is retried, and what is released after it, on the test's own
 //! clock.
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -223,6 +224,40 @@ async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
         [false, true, false]
     );
     assert_eq!(handle.inner().fence.get(), 7);
+}
+
+/// A paused process or a blocked executor polls the call long after the acquire task has served it.
+#[tokio::test(start_paused = true)]
+async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_again() {
+    let expires = waiting(LONG).ttl(ms(100)).never_renew();
+    let cases = [
+        ("expired", expires),
+        ("shared", expires.shared()),
+        ("permits", expires.permits(2)),
+        ("max_hold", waiting(LONG).ttl(ms(100)).max_hold(ms(150))),
+    ];
+    for (case, options) in cases {
+        let second = Acquired::granted(Fences::one(Fence::from(8)));
+        let replies = [BUSY, granted(), second].map(|reply| (AT_ONCE, Ok(reply)));
+        let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+        let mut call = pin!(acquire(&manager, &options));
+        assert!(call.as_mut().now_or_never().is_none(), "{case}");
+        sleep(ms(200)).await;
+        let handle = call.await.unwrap();
+        assert_eq!((handle.inner().fence.get(), handle.inner().loss()), (8, None), "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_whose_lease_is_lost_before_it_is_polled_keeps_its_timeout() {
+    let replies = [BUSY, granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let (options, began) = (waiting(ms(300)).ttl(ms(100)).never_renew(), Instant::now());
+    let mut call = pin!(acquire(&manager, &options));
+    assert!(call.as_mut().now_or_never().is_none());
+    sleep(ms(200)).await;
+    assert!(call.await.map(drop).unwrap_err().is_conflict());
+    assert_eq!(began.elapsed(), ms(300));
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,9 +13,10 @@ use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::{Outcome, Waiter};
 use crate::acquire::{Acquirer, task};
 use crate::background::clock::BootInstant;
-use crate::error::LockError;
+use crate::error::{LockError, LostReason};
 use crate::holder::StoredLock;
 use crate::options::LockMode;
+use crate::telemetry::Telemetry;
 
 /// How long a call that has timed out still waits for the reply to its last acquire request. Keep
 /// this well below 1 s: a call must return within 1 s of its timeout.
@@ -90,14 +91,14 @@ impl<'a> WaitEntry<'a> {
     ///
     /// Cancel safe: dropping the future removes the caller from the wait queue.
     pub(crate) async fn wait(mut self) -> Outcome {
-        let (waiter, acquirer) = (Arc::clone(&self.waiter), self.acquirer);
-        let (deadline, clock) = (waiter.deadline(), acquirer.clock());
-        let mut next = deadline.min(waiter.backend_deadline(waiter.started));
+        let acquirer = self.acquirer;
+        let (deadline, clock) = (self.waiter.deadline(), acquirer.clock());
+        let mut next = deadline.min(self.waiter.backend_deadline(self.waiter.started));
         loop {
             if let Some(outcome) = self.outcome_until(next).await {
                 return outcome;
             }
-            let now = clock.now();
+            let (waiter, now) = (&self.waiter, clock.now());
             if acquirer.context().is_closed_to(waiter.options.caller) {
                 return Err(waiter.shut_down_error());
             }
@@ -117,7 +118,7 @@ impl<'a> WaitEntry<'a> {
         }
         // The call has timed out. If `request_last_reply` returns `Some`, the acquire task makes
         // one last attempt, and the call waits up to `REPLY_GRACE` for the reply.
-        if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
+        if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&self.waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
@@ -126,14 +127,16 @@ impl<'a> WaitEntry<'a> {
             // reported the lock as held within the last `patience`. In that case, assume that the
             // server is just slow, and return the conflict error below.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
-            if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
+            if self.with_queue(|queue| queue.awaits_reply(&self.waiter) && !queue.was_busy_within(patience, now)) {
                 let reason =
                     "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down";
-                return Err(waiter.backend_error(reason));
+                return Err(self.waiter.backend_error(reason));
             }
         }
         let now = clock.now();
-        Err(waiter.conflict_error(now, self.with_queue(|queue| queue.holder(now))))
+        Err(self
+            .waiter
+            .conflict_error(now, self.with_queue(|queue| queue.holder(now))))
     }
 
     async fn outcome_until(&mut self, limit: BootInstant) -> Option<Outcome> {
@@ -145,16 +148,35 @@ impl<'a> WaitEntry<'a> {
     pub(super) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Outcome> {
         // Receiving cannot fail, because `self.waiter` keeps the sender alive until it has sent the
         // outcome.
-        let Some(Poll::Ready(Ok(outcome))) = self.outcome.as_mut().map(|receiver| receiver.poll_unpin(cx)) else {
-            return Poll::Pending;
-        };
-        self.outcome = None;
-        Poll::Ready(outcome)
+        while let Some(Poll::Ready(Ok(outcome))) = self.outcome.as_mut().map(|receiver| receiver.poll_unpin(cx)) {
+            self.outcome = None;
+            if let Some(outcome) = self.accept(outcome) {
+                return Poll::Ready(outcome);
+            }
+        }
+        Poll::Pending
     }
 
     /// Returns the outcome if it has already arrived. Unlike a poll, this registers no waker.
     pub(super) fn take_outcome(&mut self) -> Option<Outcome> {
-        self.outcome.take_if(|receiver| !receiver.is_empty())?.try_recv().ok()
+        let outcome = self.outcome.take_if(|receiver| !receiver.is_empty())?.try_recv().ok()?;
+        self.accept(outcome)
+    }
+
+    /// Returns `outcome`, unless it is a lease that was lost before the caller was polled, as after
+    /// a process pause. The caller has not used that lease, so it rejoins the wait queue.
+    fn accept(&mut self, outcome: Outcome) -> Option<Outcome> {
+        let loss = outcome.as_ref().ok().and_then(|handle| handle.inner().loss());
+        if matches!(loss, None | Some(LostReason::Shutdown)) {
+            return Some(outcome);
+        }
+        drop(outcome);
+        let (acquirer, old) = (self.acquirer, &self.waiter);
+        let telemetry = Telemetry::capture(acquirer.context().redact_keys);
+        let (waiter, receiver) = Waiter::new(old.keys.clone(), old.options, telemetry, old.started);
+        (self.waiter, self.outcome) = (Arc::new(waiter), Some(receiver));
+        let rejoined = acquirer.waiters.rejoin(&self.waiter, acquirer.context());
+        rejoined.map(|wake| self.wake(wake)).err().map(Err)
     }
 
     fn with_queue<T: Default>(&self, change: impl FnOnce(&mut WaitQueue) -> T) -> T {

@@ -157,15 +157,22 @@ impl WaitQueue {
             // A shared, semaphore or multi-key call is not in the queue yet: it joins only after
             // its own attempt. A later call may finish its attempt sooner, so insert this call by
             // its start time instead of appending it.
-            let index = self.waiters.partition_point(|other| other.started <= waiter.started);
-            waiter.set_queued(true);
-            self.waiters.insert(index, Arc::clone(waiter));
-        } else if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
-            self.first_tries = false;
-        } else {
+            return self.insert(waiter);
+        }
+        if !self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
             // The acquire task has taken over, and has already served this waiter.
             return Wake::Nobody;
         }
+        self.first_tries = false;
+        self.wake_if(true)
+    }
+
+    /// Queues `waiter` by its start time. A first waiter that sends its own request stays first.
+    pub(super) fn insert(&mut self, waiter: &Arc<Waiter>) -> Wake {
+        let index = self.waiters.partition_point(|other| other.started <= waiter.started);
+        waiter.set_queued(true);
+        self.waiters
+            .insert(index.max(usize::from(self.first_tries)), Arc::clone(waiter));
         self.wake_if(true)
     }
 

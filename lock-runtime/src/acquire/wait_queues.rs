@@ -117,6 +117,18 @@ impl WaitQueues {
         Ok(queue.end_first_try(waiter))
     }
 
+    /// Queues a caller again at its former position, because it could not use its lease.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::ShutDown`] if the manager is shutting down.
+    pub(super) fn rejoin(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
+        let mut by_name = self.by_name.lock();
+        check_open(waiter, context)?;
+        let queue = by_name.entry(waiter.queue_name().to_owned()).or_default();
+        Ok(queue.insert(waiter))
+    }
+
     /// Fails the waiters that may no longer acquire locks during a shutdown.
     pub(crate) fn shut_down(&self, context: &ManagerContext) {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
