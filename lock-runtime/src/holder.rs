@@ -145,12 +145,12 @@ impl LongHold {
     /// Returns the suffix for the function name in the lock's value, such as
     /// ` [leader ttl_ms=30000]`. Returns `None` unless the call is a leader or has `hold_at_least`.
     #[inline]
-    pub(crate) fn label(options: &LeaseOptions) -> Option<Arc<str>> {
+    pub(crate) fn label(options: &LeaseOptions) -> Option<Arc<String>> {
         (options.is_leader || options.hold_at_least.is_some()).then(|| {
             let leader = if options.is_leader { "leader " } else { "" };
             let hold_at_least = options
                 .hold_at_least
-                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
+                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time.get())));
             format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(options.ttl)).into()
         })
     }

@@ -137,8 +137,9 @@ impl Key {
 #[derive(Debug, Clone)]
 pub(crate) struct Keys {
     first: Key,
-    /// All keys without duplicates, in the caller's order. `None` if there is only one.
-    all: Option<Arc<[Key]>>,
+    /// All keys without duplicates, in the caller's order. `None` if there is only one. Not an
+    /// `Arc<[Key]>`, which would enlarge every lease.
+    all: Option<Arc<Vec<Key>>>,
 }
 
 impl Keys {
@@ -147,7 +148,9 @@ impl Keys {
     }
 
     pub(crate) fn all(&self) -> &[Key] {
-        self.all.as_deref().unwrap_or(std::slice::from_ref(&self.first))
+        self.all
+            .as_deref()
+            .map_or(std::slice::from_ref(&self.first), Vec::as_slice)
     }
 
     pub(crate) fn are_several(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::background::clock::CompactDuration;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::telemetry::metrics::LockMetrics;
@@ -341,9 +342,9 @@ pub(crate) struct LeaseOptions {
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
     /// `None`: the lease is never renewed.
-    pub(crate) renew_every: Option<Duration>,
-    pub(crate) max_hold: Option<Duration>,
-    pub(crate) hold_at_least: Option<Duration>,
+    pub(crate) renew_every: Option<CompactDuration>,
+    pub(crate) max_hold: Option<CompactDuration>,
+    pub(crate) hold_at_least: Option<CompactDuration>,
     /// True if the call takes part in a leader election (see [`CallOptions::lead`]).
     pub(crate) is_leader: bool,
 }
@@ -435,9 +436,9 @@ impl ResolvedOptions {
                 function: options.site.function,
                 stopped_by: options.stopped_by,
                 ttl,
-                renew_every,
-                max_hold: options.max_hold,
-                hold_at_least: options.hold_at_least,
+                renew_every: renew_every.map(CompactDuration::new),
+                max_hold: options.max_hold.map(CompactDuration::new),
+                hold_at_least: options.hold_at_least.map(CompactDuration::new),
                 is_leader: options.is_leader,
             },
             wait,
@@ -508,7 +509,10 @@ mod tests {
             resolved.backoff,
             (Duration::from_millis(20), Duration::from_millis(500))
         );
-        assert_eq!(resolved.lease.renew_every, Some(Duration::from_secs(10)));
+        assert_eq!(
+            resolved.lease.renew_every.map(CompactDuration::get),
+            Some(Duration::from_secs(10))
+        );
         assert_eq!((resolved.lease.max_hold, resolved.lease.hold_at_least), (None, None));
     }
 
@@ -523,9 +527,12 @@ mod tests {
         assert_eq!(resolved.lease.ttl, SECOND * 2);
         assert_eq!(resolved.wait, waits(SECOND * 3, SECOND * 3));
         assert_eq!(resolved.backoff, (SECOND, SECOND));
-        assert_eq!(resolved.lease.renew_every, Some(SECOND));
+        assert_eq!(resolved.lease.renew_every.map(CompactDuration::get), Some(SECOND));
         assert_eq!(
-            (resolved.lease.max_hold, resolved.lease.hold_at_least),
+            (
+                resolved.lease.max_hold.map(CompactDuration::get),
+                resolved.lease.hold_at_least.map(CompactDuration::get)
+            ),
             (Some(SECOND * 4), Some(SECOND * 5))
         );
         assert_eq!(valid(CallOptions::fail().never_renew()).lease.renew_every, None);

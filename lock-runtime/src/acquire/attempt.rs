@@ -17,7 +17,7 @@ use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::holder::{LongHold, StoredLock, permits_of, whole_millis};
 use crate::key::{Key, Keys};
 use crate::lease::release;
-use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
+use crate::lease::state::{NewLease, deadline, next_renewal};
 use crate::options::{Caller, LeaseOptions, LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
@@ -88,7 +88,7 @@ impl Granted {
             // that case. Otherwise the first renewal would count as late, and log a false warning.
             next_renewal: next_renewal(self.sent, options).max(self.granted_at),
             granted_at: self.granted_at,
-            hand_offs: HandOffBudget::NONE,
+            hand_offs: None,
         }
     }
 }

@@ -15,7 +15,6 @@ pub(crate) mod wait_queues;
 pub(crate) mod waiter;
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -128,7 +127,7 @@ impl Acquirer {
         };
         // A call that may wait joins the wait queue before its first request, so that later callers
         // queue behind it.
-        let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
+        let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let mut position = match position {
             Some(position) if !position.tries_itself => {
@@ -143,7 +142,8 @@ impl Acquirer {
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
             None => {
-                let first_try = pin!(self.try_acquire(keys, options, (started, entered), &mut ticket, telemetry()));
+                // Boxed, so that a call that goes on to wait frees this large future.
+                let first_try = Box::pin(self.try_acquire(keys, options, (started, entered), &mut ticket, telemetry()));
                 // If this request is slow, the acquire task takes over and may get the lock first.
                 let outcome = poll_fn(|cx| position.as_mut().map_or(Poll::Pending, |entry| entry.poll_outcome(cx)));
                 match select(first_try, outcome).await {

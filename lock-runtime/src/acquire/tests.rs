@@ -1,6 +1,8 @@
 //! Tests when and how long an acquire is retried, and what is released after it, on the test's own
 //! clock.
 
+use std::pin::pin;
+
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep};
 

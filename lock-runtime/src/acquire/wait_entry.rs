@@ -42,9 +42,8 @@ impl<'a> WaitEntry<'a> {
     /// [`LockError::ShutDown`] if the manager is shutting down.
     pub(crate) fn join(
         acquirer: &'a Acquirer,
-        (waiter, outcome): (Waiter, oneshot::Receiver<Outcome>),
+        (waiter, outcome): (Arc<Waiter>, oneshot::Receiver<Outcome>),
     ) -> Result<Self, LockError> {
-        let waiter = Arc::new(waiter);
         let wake = acquirer.waiters.join(&waiter, acquirer.context())?;
         let position = Self {
             is_counted: wake.is_none() && matches!(waiter.options.mode, LockMode::Permits(_)),
@@ -173,8 +172,8 @@ impl<'a> WaitEntry<'a> {
         drop(outcome);
         let (acquirer, old) = (self.acquirer, &self.waiter);
         let telemetry = Telemetry::capture(acquirer.context().redact_keys);
-        let (waiter, receiver) = Waiter::new(old.keys.clone(), old.options, telemetry, old.started);
-        (self.waiter, self.outcome) = (Arc::new(waiter), Some(receiver));
+        let (waiter, receiver) = Waiter::new(old.keys.clone(), &old.options, telemetry, old.started);
+        (self.waiter, self.outcome) = (waiter, Some(receiver));
         let rejoined = acquirer.waiters.rejoin(&self.waiter, acquirer.context());
         rejoined.map(|wake| self.wake(wake)).err().map(Err)
     }

@@ -20,7 +20,7 @@ use crate::options::LockMode;
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
 const MIN_BATCH_LIMIT: usize = 128;
 
-/// Large fields are boxed, because every uncontended call moves a queue into a map and out again.
+/// Large fields are boxed, because every uncontended call creates a queue.
 ///
 /// Under overload a queue has 100,000 waiters, so nothing that runs for each call or grant may scan
 /// all of them.
@@ -412,8 +412,8 @@ mod tests {
         let (key, mut queue) = (Key::from("k"), WaitQueue::default());
         let options = ResolvedOptions::new(&CallOptions::retry().shared(), DEFAULT_TTL, None, &key).unwrap();
         for started in (0..count).map(BootInstant::from_nanos) {
-            let (waiter, _) = Waiter::new(key.clone().into(), options, Telemetry::DISABLED, started);
-            drop(queue.push(Arc::new(waiter)));
+            let (waiter, _) = Waiter::new(key.clone().into(), &options, Telemetry::DISABLED, started);
+            drop(queue.push(waiter));
         }
         let waiters = queue.waiters().cloned().collect();
         (queue, waiters)

@@ -43,8 +43,9 @@ const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
-    /// order keeps simulation tests deterministic.
-    by_name: Mutex<BTreeMap<String, WaitQueue>>,
+    /// order keeps simulation tests deterministic. The queues are boxed, because every uncontended
+    /// call moves one into the map and out again.
+    by_name: Mutex<BTreeMap<String, Box<WaitQueue>>>,
     pub(super) turns: Arc<Turns>,
     pub(crate) limits: FirstRequestLimits,
 }
@@ -98,7 +99,7 @@ impl WaitQueues {
         // callers wait behind it. Other calls join the queue only if their own attempt finds the
         // lock held.
         if waiter.is_plain() {
-            by_name.insert(name.to_owned(), WaitQueue::with_first(Arc::clone(waiter)));
+            by_name.insert(name.to_owned(), Box::new(WaitQueue::with_first(Arc::clone(waiter))));
         } else if let LockMode::Permits(_) = mode {
             by_name.entry(name.to_owned()).or_default().begin_first_request();
         }
@@ -156,7 +157,8 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 
 impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
-        let HandOffBudget { left, until, .. } = lease.hand_offs;
+        let budget = lease.hand_offs.as_ref();
+        let (left, until) = budget.map_or((0, BootInstant::NEVER), |budget| (budget.left, budget.until));
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
@@ -202,11 +204,11 @@ impl HandOff for WaitQueues {
             deadline,
             next_renewal,
             granted_at: now,
-            hand_offs: HandOffBudget {
+            hand_offs: Some(Box::new(HandOffBudget {
                 left: left - 1,
                 until,
                 position_released,
-            },
+            })),
         };
         waiter.grant(grant, active_leases);
         true

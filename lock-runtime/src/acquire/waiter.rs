@@ -43,26 +43,26 @@ impl Waiter {
     #[inline]
     pub(crate) fn new(
         keys: Keys,
-        options: ResolvedOptions,
+        options: &ResolvedOptions,
         telemetry: Telemetry,
         started: BootInstant,
-    ) -> (Self, oneshot::Receiver<Outcome>) {
+    ) -> (Arc<Self>, oneshot::Receiver<Outcome>) {
         let (sender, receiver) = oneshot::channel();
         let queue_name = match queue_name(&keys, options.mode) {
             Cow::Borrowed(_) => None,
             Cow::Owned(name) => Some(name),
         };
-        let waiter = Self {
+        let waiter = Arc::new(Self {
             keys,
             queue_name,
-            options,
+            options: *options,
             busy_key: OnceLock::new(),
             telemetry,
             started,
             overdue: AtomicBool::new(false),
             queued: AtomicBool::new(false),
             result: Mutex::new(Some(sender)),
-        };
+        });
         (waiter, receiver)
     }
 

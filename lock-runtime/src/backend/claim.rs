@@ -64,8 +64,8 @@ pub(crate) struct OwnerToken {
     /// The function that wants the lock.
     pub(crate) function: &'static str,
     /// A suffix for `function` in the stored value, such as ` [leader ttl_ms=30000]`. Set for
-    /// leader election and `hold_at_least`.
-    pub(crate) long_hold: Option<Arc<str>>,
+    /// leader election and `hold_at_least`. Not an `Arc<str>`, which would enlarge every lease.
+    pub(crate) long_hold: Option<Arc<String>>,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
     /// Stored in the lock's value, so that the Redis scripts can read it.
@@ -104,7 +104,7 @@ impl OwnerToken {
                 &permits
             }
         };
-        let long_hold = self.long_hold.as_deref().unwrap_or_default();
+        let long_hold = self.long_hold.as_deref().map_or("", String::as_str);
         take([
             token,
             " ",

@@ -174,7 +174,8 @@ fn after_release(lease: &LeaseInner) -> AfterRelease {
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
-    if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
+    let hand_offs = lease.hand_offs.as_ref().filter(|_| reply.is_ok());
+    if let Some(released) = hand_offs.and_then(|budget| budget.position_released.as_ref()) {
         // `position_released` is set if this lease was handed off to the last waiter of this
         // process. Wait until it signals that the acquire task has left the server's wait queue.
         // Otherwise the server could grant the lock to the task's stale queue entry, and our next

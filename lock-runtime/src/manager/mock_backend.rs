@@ -19,7 +19,7 @@ use crate::context::ManagerContext;
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, deadline, next_renewal};
+use crate::lease::state::{LeaseInner, NewLease, deadline, next_renewal};
 use crate::manager::ManagerInner;
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
 use crate::telemetry::Telemetry;
@@ -158,7 +158,7 @@ pub(crate) fn unwatched(manager: &ManagerInner, options: &CallOptions) -> Arc<Le
         deadline: deadline(now, options.lease.ttl),
         next_renewal: next_renewal(now, &options.lease),
         granted_at: now,
-        hand_offs: HandOffBudget::NONE,
+        hand_offs: None,
     };
     let context = Arc::clone(&manager.context);
     Arc::new(LeaseInner::new(

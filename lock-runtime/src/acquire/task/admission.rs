@@ -186,7 +186,7 @@ impl AcquireTask {
             // a conflict, and report `waiter` as the holder.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
-        lease.hand_offs = hand_off_budget(now, granted.fences.count, others);
+        lease.hand_offs = Some(Box::new(hand_off_budget(now, granted.fences.count, others)));
         waiter.grant(lease, &self.acquirer.active_leases);
         true
     }

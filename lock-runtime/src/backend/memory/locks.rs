@@ -34,7 +34,7 @@ pub(crate) struct LockTable {
 struct LockTableState {
     /// The locks by name, sorted so that `list` can return them in pages. Expired locks may stay
     /// here until the next `sweep`.
-    locks: BTreeMap<String, Lock>,
+    locks: BTreeMap<Box<str>, Lock>,
     /// The notifier for each lock name or job channel. An entry without subscribers stays until the
     /// next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
@@ -128,7 +128,7 @@ impl LockTable {
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
         for key in others.take_while(|_| request.is_repeated()) {
             if state.leave_queue(key.name(), claim) {
-                left.push(state.topic(key.name()));
+                left.extend(state.topic(key.name()));
             }
         }
         let reply = match refused_index {
@@ -177,7 +177,8 @@ impl LockTable {
         if is_unused {
             state.locks.remove(claim.name());
         }
-        let topic = (was_waiting || released == Released::Done).then(|| state.topic(claim.name()));
+        let is_changed = was_waiting || released == Released::Done;
+        let topic = state.topic(claim.name()).filter(|_| is_changed);
         drop(state);
         if let Some(topic) = topic {
             topic.notify();
@@ -198,7 +199,7 @@ impl LockTable {
             .take_while(|(name, _)| name.starts_with(prefix))
             .take(LOCKS_PER_PAGE)
             .collect();
-        let last = page.last()?.0.clone();
+        let last = page.last()?.0.to_string();
         let held = page.iter().filter_map(|(name, lock)| lock.held(name, now));
         Some((held.collect(), last))
     }
@@ -220,7 +221,9 @@ impl LockTable {
         }
         let topic = state.topic(name);
         drop(state);
-        topic.notify();
+        if let Some(topic) = topic {
+            topic.notify();
+        }
         !holders.is_empty()
     }
 
@@ -264,7 +267,7 @@ impl LockTable {
     pub(super) fn subscribe(&self, name: &str) -> NotifierSubscription {
         let mut state = self.state();
         state.sweep(Clock::for_caller().now());
-        let topic = state.topic(name);
+        let topic = state.topic(name).unwrap_or_default();
         state.topics.insert(name.to_owned(), Arc::downgrade(&topic));
         topic.subscribe()
     }
@@ -272,7 +275,9 @@ impl LockTable {
     #[cfg(feature = "queue")]
     pub(super) fn notify(&self, name: &str) {
         let topic = self.state().topic(name);
-        topic.notify();
+        if let Some(topic) = topic {
+            topic.notify();
+        }
     }
 }
 
@@ -302,7 +307,7 @@ impl LockTableState {
     /// their `passes` are incremented.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         let Some(lock) = self.locks.get_mut(name) else {
-            self.locks.entry(name.to_owned()).or_default().holders = vec![holder];
+            self.locks.entry(name.into()).or_default().holders = vec![holder];
             return;
         };
         for passed in lock.waiting.iter_mut().filter(|waiting| waiting.since <= since) {
@@ -327,7 +332,7 @@ impl LockTableState {
     /// set, also adds the claim to that key's wait queue, or refreshes its entry there.
     fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
         let name = claim.keys.all()[key_index].name();
-        let lock = self.locks.entry(name.to_owned()).or_default();
+        let lock = self.locks.entry(name.into()).or_default();
         let holder = lock.in_the_way_of(&claim.value, key_index, now);
         let Some(queue) = request.queue else {
             return Acquired::Busy(holder);
@@ -358,10 +363,10 @@ impl LockTableState {
         lock.waiting.len() < before
     }
 
-    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the
+    /// Returns the notifier for `name`, or `None` if there are no subscribers. Release the
     /// table's mutex before calling `notify`, because waking a task runs executor code.
-    fn topic(&self, name: &str) -> Arc<Notifier> {
-        self.topics.get(name).and_then(Weak::upgrade).unwrap_or_default()
+    fn topic(&self, name: &str) -> Option<Arc<Notifier>> {
+        self.topics.get(name).and_then(Weak::upgrade)
     }
 
     /// Removes expired locks and unused notifiers whenever the table has doubled in size, which

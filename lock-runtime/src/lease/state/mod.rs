@@ -44,7 +44,8 @@ impl LeaseState {
 }
 
 /// One held lock, shared by its `LeaseHandle`s, its [`Lease`](crate::lease::Lease) clones, and the
-/// timer that renews it.
+/// timer that renews it. Fields that most leases leave empty are boxed, because a process may hold
+/// 100,000 leases.
 pub(crate) struct LeaseInner {
     pub(crate) claim: Claim,
     pub(crate) fence: Fence,
@@ -56,7 +57,7 @@ pub(crate) struct LeaseInner {
     /// The time at which this lease was granted. `hold_at_least` and `max_hold` are measured from
     /// this time.
     pub(crate) granted_at: BootInstant,
-    pub(crate) hand_offs: HandOffBudget,
+    pub(crate) hand_offs: Option<Box<HandOffBudget>>,
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
@@ -67,7 +68,7 @@ pub(crate) struct LeaseInner {
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     pub(crate) timer_key: OnceLock<TimerKey>,
-    lost: Notify,
+    lost: OnceLock<Box<Notify>>,
     /// Wakes the call that acquired the lease when the lease is lost. An `AtomicWaker` holds only
     /// one waker, so re-entrant calls wait on `lost`.
     pub(crate) body_waker: AtomicWaker,
@@ -86,9 +87,9 @@ struct Progress {
     is_renewing: bool,
     /// Counts this lease as failing in the outage log. It is `Some` from a failed renewal until the
     /// next successful one.
-    failing: Option<FailureGuard>,
-    /// The time at which the body finished or the release started.
-    finished_at: Option<BootInstant>,
+    failing: Option<Box<FailureGuard>>,
+    /// The time at which the body finished or the release started, or `NEVER` before that.
+    finished_at: BootInstant,
     /// Makes a shutdown wait for this lease, up to the grace period. Set to `None` when the release
     /// starts or a loss is reported.
     held: Option<TaskTrackerToken>,
@@ -119,6 +120,13 @@ impl Progress {
         }
     }
 
+    fn finished_at_or_now(&self, clock: Clock) -> BootInstant {
+        if self.finished_at == BootInstant::NEVER {
+            return clock.now();
+        }
+        self.finished_at
+    }
+
     fn schedule_renewal(&mut self, at: BootInstant) {
         self.next_renewal = self.next_renewal.min(at);
     }
@@ -132,7 +140,7 @@ impl LeaseInner {
         clock: Clock,
         telemetry: Telemetry,
     ) -> Self {
-        let max_end = options.max_hold.map(|max| grant.granted_at.plus(max));
+        let max_end = options.max_hold.map(|max| grant.granted_at.plus(max.get()));
         let progress = Progress {
             state: LeaseState::Held,
             is_released: false,
@@ -141,7 +149,7 @@ impl LeaseInner {
             next_renewal: grant.next_renewal,
             is_renewing: false,
             failing: None,
-            finished_at: None,
+            finished_at: BootInstant::NEVER,
             held: Some(context.held_leases.token()),
             unreleased: Some(context.unreleased_leases.token()),
             shield: None,
@@ -162,7 +170,7 @@ impl LeaseInner {
             #[cfg(feature = "once")]
             result: OnceLock::new(),
             timer_key: OnceLock::new(),
-            lost: Notify::new(),
+            lost: OnceLock::new(),
             body_waker: AtomicWaker::new(),
         }
     }
@@ -190,7 +198,7 @@ impl LeaseInner {
         let now = self.clock.now();
         let mut progress = self.progress.lock();
         if self.handles.load(Ordering::Acquire) == 1 {
-            progress.finished_at = Some(now);
+            progress.finished_at = now;
         }
         progress.state_at(now).loss()
     }
@@ -213,8 +221,10 @@ impl LeaseInner {
     }
 
     pub(crate) fn held_until_release(&self) -> Duration {
-        let finished_at = self.progress.lock().finished_at;
-        finished_at.unwrap_or_else(|| self.clock.now()).since(self.granted_at)
+        self.progress
+            .lock()
+            .finished_at_or_now(self.clock)
+            .since(self.granted_at)
     }
 
     pub(crate) fn held_for(&self) -> Duration {
@@ -253,7 +263,7 @@ impl LeaseInner {
     /// other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let is_used = || self.is_used.load(Ordering::Acquire);
-        let min_hold = self.options.hold_at_least.filter(|_| is_used())?;
+        let min_hold = self.options.hold_at_least.filter(|_| is_used())?.get();
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
@@ -261,7 +271,7 @@ impl LeaseInner {
     /// happened before it was created, so create it first, then check [`loss`](Self::loss), and
     /// then await it.
     pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
-        self.lost.notified()
+        self.lost.get_or_init(Box::default).notified()
     }
 
     pub(crate) fn mark_lost(&self, reason: LostReason) {
@@ -283,7 +293,9 @@ impl LeaseInner {
         let shield = progress.shield.take();
         drop(progress);
         drop((held, shield));
-        self.lost.notify_waiters();
+        if let Some(lost) = self.lost.get() {
+            lost.notify_waiters();
+        }
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
         self.telemetry.lost(self.key(), self.fence, reason, self.held_for());
@@ -296,8 +308,8 @@ impl LeaseInner {
         if std::mem::replace(&mut progress.is_released, true) {
             return false;
         }
-        let now = progress.finished_at.unwrap_or_else(|| self.clock.now());
-        progress.finished_at = Some(now);
+        let now = progress.finished_at_or_now(self.clock);
+        progress.finished_at = now;
         // Leave an expired lease unchanged, so that it is reported as lost below.
         if progress.state_at(now) == LeaseState::Held {
             progress.state = LeaseState::Ended;
@@ -354,7 +366,8 @@ pub(crate) struct NewLease {
     pub(crate) next_renewal: BootInstant,
     /// The time at which the reply with the grant arrived.
     pub(crate) granted_at: BootInstant,
-    pub(crate) hand_offs: HandOffBudget,
+    /// `None` allows no hand-off: the lease is released to the backend.
+    pub(crate) hand_offs: Option<Box<HandOffBudget>>,
 }
 
 /// Limits how often a lease may be handed to waiters of this process.
@@ -370,15 +383,6 @@ pub(crate) struct HandOffBudget {
     pub(crate) position_released: Option<CancellationToken>,
 }
 
-impl HandOffBudget {
-    /// Allows no hand-off: the lease is released to the backend.
-    pub(crate) const NONE: Self = Self {
-        left: 0,
-        until: BootInstant::from_nanos(0),
-        position_released: None,
-    };
-}
-
 /// Returns the deadline of a lease requested at `sent`. That is `sent + ttl`, minus 1% of the ttl
 /// for clock drift and 2 ms for clock resolution. See the Redis documentation, "Distributed locks".
 pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
@@ -391,7 +395,7 @@ pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
 /// interval, so that leases granted together are not always renewed together.
 pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
     options.renew_every.map_or(BootInstant::NEVER, |period| {
-        let period = nanos(period);
+        let period = period.as_nanos();
         let early = fastrand::u64(0..=period / 10);
         sent.plus_nanos(period - early)
     })
@@ -403,7 +407,7 @@ impl LeaseInner {
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
-            (period / 10).min(self.context.capabilities.renewal_window())
+            (period.get() / 10).min(self.context.capabilities.renewal_window())
         });
         let mut progress = self.progress.lock();
         if progress.state_at(now) != LeaseState::Held {
@@ -472,7 +476,7 @@ impl LeaseInner {
                     .clamp(Duration::from_millis(5), Duration::from_secs(1));
                 progress.schedule_renewal(now.plus(delay));
                 if is_held && progress.failing.is_none() {
-                    progress.failing = Some(FailureGuard::new(&self.context, FailingOperation::Lease));
+                    progress.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
                 }
             }
         }

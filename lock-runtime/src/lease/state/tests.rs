@@ -30,7 +30,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
         deadline: deadline(now, resolved.lease.ttl),
         next_renewal: next_renewal(now, &resolved.lease),
         granted_at: now,
-        hand_offs: HandOffBudget::NONE,
+        hand_offs: None,
     };
     LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }
