@@ -127,7 +127,7 @@ impl Acquirer {
         };
         // A call that may wait joins the wait queue before its first request, so that later callers
         // queue behind it.
-        let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), options, telemetry(), started));
+        let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), options, telemetry(), started, started));
         let position = options.wait.holder.map(join).transpose()?;
         let mut position = match position {
             Some(position) if !position.tries_itself => {

@@ -227,7 +227,7 @@ impl Drop for TaskClaim<'_> {
 /// The series of requests that leads to one grant.
 struct Acquisition<'a, 'b> {
     task: &'a AcquireTask,
-    /// The first local waiter when this acquisition began. Even if this waiter leaves, its start
+    /// The first local waiter when this acquisition began. Even if this waiter leaves, its arrival
     /// time sets the claim's position in the backend's wait queue.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
@@ -412,7 +412,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
         let delay = task.with_queue(|queue| queue.position_delay());
         let request = AcquireRequest {
             ttl: self.claim.ttl,
-            waited: sent.since(self.waiter.started.plus(delay)),
+            waited: sent.since(self.waiter.arrived.plus(delay)),
             max_wait: self.waiter.options.wait.holder.unwrap_or_default(),
             queue,
         };
@@ -481,7 +481,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name != name) {
             let turns = &task.acquirer.waiters.turns;
-            self.turn = Some(turns.join(&name, self.waiter.started, &task.changed));
+            self.turn = Some(turns.join(&name, self.waiter.arrived, &task.changed));
         }
     }
 

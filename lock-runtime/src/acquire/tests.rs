@@ -4,7 +4,7 @@
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences};
@@ -260,6 +260,69 @@ async fn a_waiter_whose_lease_is_lost_before_it_is_polled_keeps_its_timeout() {
     sleep(ms(200)).await;
     assert!(call.await.map(drop).unwrap_err().is_conflict());
     assert_eq!(began.elapsed(), ms(300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_is_polled_long_after_its_timeout_gets_a_last_attempt() {
+    let options = waiting(ms(300)).ttl(ms(100)).never_renew();
+    for (unseen, last) in [
+        (BUSY, BUSY),
+        (BUSY, granted()),
+        (granted(), BUSY),
+        (granted(), granted()),
+    ] {
+        let is_busy = last == BUSY;
+        let replies = [(AT_ONCE, Ok(BUSY)), (AT_ONCE, Ok(unseen)), (ms(40), Ok(last))];
+        let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+        let mut call = pin!(acquire(&manager, &options));
+        assert!(call.as_mut().now_or_never().is_none());
+        sleep(ms(5_000)).await;
+        match call.await {
+            Ok(handle) => assert!(!is_busy && handle.inner().loss().is_none()),
+            Err(error) => assert!(is_busy && error.is_conflict(), "{error}"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_misses_the_lease_of_its_last_attempt_reports_a_conflict() {
+    let replies = [(AT_ONCE, Ok(BUSY)), (AT_ONCE, Ok(BUSY)), (ms(40), Ok(granted()))];
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let options = waiting(ms(300)).ttl(ms(100)).never_renew();
+    let mut call = pin!(acquire(&manager, &options));
+    assert!(timeout(ms(310), call.as_mut()).await.is_err());
+    sleep(ms(200)).await;
+    assert!(call.now_or_never().unwrap().map(drop).unwrap_err().is_conflict());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
+    let grant = |after, fence| (after, Ok(Acquired::granted(Fences::one(Fence::from(fence)))));
+    let replies = [
+        (AT_ONCE, Ok(BUSY)),
+        grant(AT_ONCE, 1),
+        grant(ms(500), 2),
+        grant(AT_ONCE, 3),
+    ];
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let (short, long) = (waiting(LONG).ttl(ms(100)).never_renew(), waiting(LONG));
+    let (mut late, mut other) = (pin!(acquire(&manager, &short)), pin!(acquire(&manager, &long)));
+    assert!(late.as_mut().now_or_never().is_none() && other.as_mut().now_or_never().is_none());
+    sleep(ms(200)).await;
+    let (late, other) = tokio::join!(late, other);
+    assert_eq!([other, late].map(|handle| handle.unwrap().inner().fence.get()), [2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
+    let replies = [BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply)));
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let options = waiting(LONG);
+    let mut call = pin!(acquire(&manager, &options));
+    assert!(call.as_mut().now_or_never().is_none());
+    sleep(ms(1)).await;
+    crate::manager::shutdown(&manager, ms(50)).await;
+    assert!(matches!(call.await, Err(LockError::ShutDown { .. })));
 }
 
 #[tokio::test(start_paused = true)]

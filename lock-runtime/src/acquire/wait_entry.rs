@@ -119,7 +119,10 @@ impl<'a> WaitEntry<'a> {
         // one last attempt, and the call waits up to `REPLY_GRACE` for the reply.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&self.waiter, clock.now())) {
             self.wake(wake);
-            if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
+            // Leave time for the reply even if the caller is polled late. Otherwise a process pause
+            // would be reported as an outage.
+            let limit = deadline.plus(REPLY_GRACE).max(clock.now().plus(REPLY_GRACE / 2));
+            if let Some(outcome) = self.outcome_until(limit).await {
                 return outcome;
             }
             // The last request got no reply in time. Return a backend error, unless the server
@@ -163,16 +166,23 @@ impl<'a> WaitEntry<'a> {
     }
 
     /// Returns `outcome`, unless it is a lease that was lost before the caller was polled, as after
-    /// a process pause. The caller has not used that lease, so it rejoins the wait queue.
+    /// a process pause. The caller then rejoins the wait queue, at the end: at its old position, a
+    /// caller that is always late would starve the others.
     fn accept(&mut self, outcome: Outcome) -> Option<Outcome> {
-        let loss = outcome.as_ref().ok().and_then(|handle| handle.inner().loss());
-        if matches!(loss, None | Some(LostReason::Shutdown)) {
+        let Some(loss) = outcome.as_ref().ok().and_then(|handle| handle.inner().loss()) else {
             return Some(outcome);
-        }
+        };
         drop(outcome);
-        let (acquirer, old) = (self.acquirer, &self.waiter);
+        let (acquirer, old, now) = (self.acquirer, &self.waiter, self.acquirer.clock().now());
+        if loss == LostReason::Shutdown {
+            return Some(Err(old.shut_down_error()));
+        }
+        if old.is_overdue() {
+            // The caller has timed out, and this was its last attempt.
+            return Some(Err(old.conflict_error(now, None)));
+        }
         let telemetry = Telemetry::capture(acquirer.context().redact_keys);
-        let (waiter, receiver) = Waiter::new(old.keys.clone(), &old.options, telemetry, old.started);
+        let (waiter, receiver) = Waiter::new(old.keys.clone(), &old.options, telemetry, old.started, now);
         (self.waiter, self.outcome) = (waiter, Some(receiver));
         let rejoined = acquirer.waiters.rejoin(&self.waiter, acquirer.context());
         rejoined.map(|wake| self.wake(wake)).err().map(Err)

@@ -38,7 +38,7 @@ pub(super) struct WaitQueue {
     /// could be. A new caller may then send its own request instead of waiting in the queue (see
     /// `may_try`).
     has_room: bool,
-    /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
+    /// The arrival time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
     batch_end: Option<BootInstant>,
     /// The maximum size of the next batch of acquire requests, or `None` for no limit. `end_batch`
@@ -156,23 +156,16 @@ impl WaitQueue {
         if !waiter.is_plain() {
             // A shared, semaphore or multi-key call is not in the queue yet: it joins only after
             // its own attempt. A later call may finish its attempt sooner, so insert this call by
-            // its start time instead of appending it.
-            return self.insert(waiter);
-        }
-        if !self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
+            // its arrival time instead of appending it.
+            let index = self.waiters.partition_point(|other| other.arrived <= waiter.arrived);
+            waiter.set_queued(true);
+            self.waiters.insert(index, Arc::clone(waiter));
+        } else if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
+            self.first_tries = false;
+        } else {
             // The acquire task has taken over, and has already served this waiter.
             return Wake::Nobody;
         }
-        self.first_tries = false;
-        self.wake_if(true)
-    }
-
-    /// Queues `waiter` by its start time. A first waiter that sends its own request stays first.
-    pub(super) fn insert(&mut self, waiter: &Arc<Waiter>) -> Wake {
-        let index = self.waiters.partition_point(|other| other.started <= waiter.started);
-        waiter.set_queued(true);
-        self.waiters
-            .insert(index.max(usize::from(self.first_tries)), Arc::clone(waiter));
         self.wake_if(true)
     }
 
@@ -193,7 +186,7 @@ impl WaitQueue {
         // `is_in_batch` means that a request for this waiter is in flight. The waiter then waits
         // for the reply, even if the lock was recently reported as held. If it gave up now, its
         // grant would go unused, and under high contention that would happen to most grants.
-        let is_in_batch = self.batch_end.is_some_and(|end| waiter.started <= end);
+        let is_in_batch = self.batch_end.is_some_and(|end| waiter.arrived <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
         }
@@ -247,7 +240,7 @@ impl WaitQueue {
         let batch: Vec<_> = others.take(room).cloned().collect();
         self.position_delay = Duration::ZERO;
         self.has_room = (1..room).contains(&batch.len());
-        self.batch_end = batch.iter().map(|waiter| waiter.started).max();
+        self.batch_end = batch.iter().map(|waiter| waiter.arrived).max();
         batch
     }
 
@@ -374,10 +367,10 @@ impl WaitQueue {
         if !waiter.is_queued() {
             return None;
         }
-        // The waiters are only almost sorted by start time, so a binary search gives just a guess.
+        // The waiters are only almost sorted by arrival time, so a binary search gives just a guess.
         // Search outwards from there. Scanning from the front for every waiter would take quadratic
         // time.
-        let guess = self.waiters.partition_point(|other| other.started < waiter.started);
+        let guess = self.waiters.partition_point(|other| other.arrived < waiter.arrived);
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())
             .flat_map(|distance| [guess + distance, guess.wrapping_sub(distance + 1)])
@@ -412,7 +405,7 @@ mod tests {
         let (key, mut queue) = (Key::from("k"), WaitQueue::default());
         let options = ResolvedOptions::new(&CallOptions::retry().shared(), DEFAULT_TTL, None, &key).unwrap();
         for started in (0..count).map(BootInstant::from_nanos) {
-            let (waiter, _) = Waiter::new(key.clone().into(), &options, Telemetry::DISABLED, started);
+            let (waiter, _) = Waiter::new(key.clone().into(), &options, Telemetry::DISABLED, started, started);
             drop(queue.push(waiter));
         }
         let waiters = queue.waiters().cloned().collect();
@@ -437,8 +430,8 @@ mod tests {
             assert!(queue.request_last_reply(waiter, now).is_some());
         }
         drop(queue.leave(&waiters[1]));
-        let refused: Vec<_> = queue.remove_overdue().iter().map(|waiter| waiter.started).collect();
-        assert_eq!(refused, [waiters[0].started, waiters[2].started]);
+        let refused: Vec<_> = queue.remove_overdue().iter().map(|waiter| waiter.arrived).collect();
+        assert_eq!(refused, [waiters[0].arrived, waiters[2].arrived]);
         assert!(!queue.has_overdue());
         assert!(queue.request_last_reply(&waiters[3], now).is_some() && queue.has_overdue());
         drop(queue.leave(&waiters[3]));

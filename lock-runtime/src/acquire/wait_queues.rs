@@ -118,7 +118,7 @@ impl WaitQueues {
         Ok(queue.end_first_try(waiter))
     }
 
-    /// Queues a caller again at its former position, because it could not use its lease.
+    /// Queues a caller again, because it could not use its lease.
     ///
     /// # Errors
     ///
@@ -127,7 +127,7 @@ impl WaitQueues {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
         let queue = by_name.entry(waiter.queue_name().to_owned()).or_default();
-        Ok(queue.insert(waiter))
+        Ok(queue.push(Arc::clone(waiter)))
     }
 
     /// Fails the waiters that may no longer acquire locks during a shutdown.
@@ -168,7 +168,7 @@ impl HandOff for WaitQueues {
         // plus `HAND_OFF_PERIOD`). The server may have lost the lock since then, and granted it to
         // another holder with a larger fencing token. A newer caller may have seen that token, so
         // it must not get our smaller one.
-        let was_there = |waiter: &Waiter| waiter.started.plus(HAND_OFF_PERIOD) <= until;
+        let was_there = |waiter: &Waiter| waiter.arrived.plus(HAND_OFF_PERIOD) <= until;
         // `is_alike` requires the waiter to have the same `long_hold` label as the lease. That
         // label is part of the lock's value, and shows operators the leader flag and
         // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right

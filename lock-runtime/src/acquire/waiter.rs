@@ -27,7 +27,11 @@ pub(crate) struct Waiter {
     /// The index in `keys` of the lock that was held when the caller made its first attempt.
     pub(crate) busy_key: OnceLock<usize>,
     pub(crate) telemetry: Telemetry,
+    /// When the call started. Its timeouts count from here.
     pub(crate) started: BootInstant,
+    /// The time that sets the caller's position in wait queues. It is later than `started` only if
+    /// the caller has rejoined.
+    pub(crate) arrived: BootInstant,
     /// The caller has timed out, and only waits for the reply to its final attempt.
     overdue: AtomicBool,
     /// True while the caller is in its wait queue. Changed only under the queues' mutex.
@@ -46,6 +50,7 @@ impl Waiter {
         options: &ResolvedOptions,
         telemetry: Telemetry,
         started: BootInstant,
+        arrived: BootInstant,
     ) -> (Arc<Self>, oneshot::Receiver<Outcome>) {
         let (sender, receiver) = oneshot::channel();
         let queue_name = match queue_name(&keys, options.mode) {
@@ -59,6 +64,7 @@ impl Waiter {
             busy_key: OnceLock::new(),
             telemetry,
             started,
+            arrived,
             overdue: AtomicBool::new(false),
             queued: AtomicBool::new(false),
             result: Mutex::new(Some(sender)),

@@ -158,7 +158,7 @@ impl AcquireTask {
     async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
         let claim = new_claim(self.acquirer.context(), waiter.keys.clone(), &waiter.options, false);
         let request = AcquireRequest {
-            waited: self.now().since(waiter.started),
+            waited: self.now().since(waiter.arrived),
             ..AcquireRequest::new(waiter.options.lease.ttl)
         };
         let mut attempt = Attempt::new(&self.acquirer, Caller::InBody);
