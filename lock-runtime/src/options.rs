@@ -1,8 +1,8 @@
 //! The options of an annotated function or a request, before and after validation.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
-use crate::background::clock::CompactDuration;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::telemetry::metrics::LockMetrics;
@@ -347,6 +347,26 @@ pub(crate) struct LeaseOptions {
     pub(crate) hold_at_least: Option<CompactDuration>,
     /// True if the call takes part in a leader election (see [`CallOptions::lead`]).
     pub(crate) is_leader: bool,
+}
+
+/// A duration of up to 584 years. With or without `Option`, it has half the size of a `Duration`,
+/// which matters in types that exist for each lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CompactDuration(NonZeroU64);
+
+impl CompactDuration {
+    pub(crate) fn new(duration: Duration) -> Self {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        Self(NonZeroU64::MIN.saturating_add(nanos))
+    }
+
+    pub(crate) fn get(self) -> Duration {
+        Duration::from_nanos(self.as_nanos())
+    }
+
+    pub(crate) fn as_nanos(self) -> u64 {
+        self.0.get() - 1
+    }
 }
 
 impl CallOptions {

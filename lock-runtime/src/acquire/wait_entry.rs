@@ -136,9 +136,8 @@ impl<'a> WaitEntry<'a> {
             }
         }
         let now = clock.now();
-        Err(self
-            .waiter
-            .conflict_error(now, self.with_queue(|queue| queue.holder(now))))
+        let holder = self.with_queue(|queue| queue.holder(now));
+        Err(self.waiter.conflict_error(now, holder))
     }
 
     async fn outcome_until(&mut self, limit: BootInstant) -> Option<Outcome> {

@@ -367,9 +367,9 @@ impl WaitQueue {
         if !waiter.is_queued() {
             return None;
         }
-        // The waiters are only almost sorted by arrival time, so a binary search gives just a guess.
-        // Search outwards from there. Scanning from the front for every waiter would take quadratic
-        // time.
+        // The waiters are only almost sorted by arrival time, so a binary search gives just a
+        // guess. Search outwards from there. Scanning from the front for every waiter would take
+        // quadratic time.
         let guess = self.waiters.partition_point(|other| other.arrived < waiter.arrived);
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())

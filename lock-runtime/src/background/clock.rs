@@ -1,6 +1,5 @@
 //! The lease clock, which keeps running while the machine is suspended.
 
-use std::num::NonZeroU64;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -129,25 +128,6 @@ static ORIGIN: LazyLock<(Instant, BootInstant)> = LazyLock::new(|| (Instant::now
 pub(crate) fn nanos(duration: Duration) -> u64 {
     let seconds = duration.as_secs().saturating_mul(1_000_000_000);
     seconds.saturating_add(u64::from(duration.subsec_nanos()))
-}
-
-/// A duration of up to 584 years. With or without `Option`, it has half the size of a `Duration`,
-/// which matters in types that exist for each lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CompactDuration(NonZeroU64);
-
-impl CompactDuration {
-    pub(crate) fn new(duration: Duration) -> Self {
-        Self(NonZeroU64::MIN.saturating_add(nanos(duration)))
-    }
-
-    pub(crate) fn get(self) -> Duration {
-        Duration::from_nanos(self.as_nanos())
-    }
-
-    pub(crate) fn as_nanos(self) -> u64 {
-        self.0.get() - 1
-    }
 }
 
 /// This clock keeps running during a suspend, unlike the one that `Instant` reads.
