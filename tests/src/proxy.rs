@@ -227,6 +227,17 @@ impl Proxy {
         self.shared.lost.load(Ordering::SeqCst)
     }
 
+    /// Waits until `count` replies were thrown away. If the server is slow, a client retries on
+    /// another connection, and may finish before the proxy has seen the first reply.
+    ///
+    /// # Panics
+    /// When fewer replies are lost within 20 s, or more.
+    pub async fn assert_lost_replies(&self, count: usize) {
+        let are_lost = async || self.lost_replies() >= count;
+        crate::eventually("the replies are lost", Duration::from_secs(20), are_lost).await;
+        assert_eq!(self.lost_replies(), count);
+    }
+
     /// How many requests that contain `bytes` (the name of a key; all requests contain the empty
     /// text) came from clients so far, whether or not the server got them. (It counts reads; so
     /// requests sent in one go, which wait for no reply of each other, count once.)

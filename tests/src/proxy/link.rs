@@ -40,6 +40,10 @@ pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared
         () = requests(from_client, to_server, &link, shared) => {}
         () = replies(from_server, to_client, &link, shared) => {}
     }
+    // The client gave up on a slow server, so the reply is lost before it was sent.
+    if link.lose_next_reply.into_inner() {
+        shared.lost.fetch_add(1, Ordering::SeqCst);
+    }
 }
 
 async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, shared: &Shared) {
@@ -83,7 +87,7 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
         let mut buffer = vec![0; 64 * 1024];
         while let Some(reply) = read(&mut from, &mut buffer).await {
             let rules = shared.rules();
-            if link.lose_next_reply.load(Ordering::SeqCst) {
+            if link.lose_next_reply.swap(false, Ordering::SeqCst) {
                 shared.lost.fetch_add(1, Ordering::SeqCst);
                 if rules.frozen {
                     return;

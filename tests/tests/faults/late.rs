@@ -207,7 +207,7 @@ async fn a_forced_release_that_is_sent_again_does_not_take_the_lock_from_the_nex
         Ok(there_was_one) => assert!(there_was_one),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     until_renewed(next.lease()).await;
     next.release().await.expect("the next holder's lock is its own");
     drop(first);

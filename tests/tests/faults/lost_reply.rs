@@ -21,7 +21,7 @@ async fn the_reply_to_an_acquire_is_lost(policy: Policy) {
     proxy.lose_reply_to(&full(policy.key()));
     let runs = AtomicUsize::new(0);
     let result = within(policy.answers_within(), "the call", policy.call(&manager, &runs)).await;
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     match result {
         Ok(()) => assert_eq!(runs.load(Ordering::SeqCst), 1),
         Err(error) => {
@@ -55,7 +55,7 @@ async fn a_lost_reply_from_a_server_that_forgot_its_scripts_is_cleared_up() {
     if let Err(error) = within(ANSWER, "the call", manager.lock("job").ttl(LONG).run(async {})).await {
         assert!(error.is_unavailable(), "{error:?}");
     }
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     is_free_soon(&server, "job").await;
 }
 
@@ -72,7 +72,7 @@ async fn a_guard_after_a_lost_reply_is_really_held() {
         }
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     is_free_soon(&server, "job").await;
 }
 
@@ -92,7 +92,7 @@ async fn a_lost_reply_to_an_acquire_does_not_let_two_in() {
         direct.lock("job").wait(LATE).run(body()),
     );
     second.unwrap();
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     if let Err(error) = first {
         assert!(error.is_unavailable(), "{error:?}");
     }
@@ -202,7 +202,7 @@ async fn a_lost_reply_to_a_release_leaves_the_lock_free() {
     if let Err(error) = within(ANSWER, "release", guard.release()).await {
         assert!(error.is_unavailable(), "{error:?}");
     }
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     is_free_soon(&server, "job").await;
 }
 

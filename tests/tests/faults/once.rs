@@ -103,7 +103,8 @@ async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
             for locks in [fixture.manager(), fixture.another_manager()] {
                 job(locks, step, &runs).await.unwrap();
             }
-            assert_eq!((proxy.lost_replies(), runs.into_inner()), (step, 1), "{topology:?}");
+            proxy.assert_lost_replies(step).await;
+            assert_eq!(runs.into_inner(), 1, "{topology:?}, step {step}");
         }
     }
 }

@@ -270,5 +270,5 @@ async fn a_read_is_repeated_after_a_lost_reply_and_a_forced_release_is_not() {
     // A second request could release the next holder.
     proxy.lose_reply_to("\"force_release\"");
     assert!(locks.force_release("a").await.unwrap_err().is_unavailable());
-    assert_eq!(proxy.lost_replies(), 3);
+    proxy.assert_lost_replies(3).await;
 }

@@ -124,7 +124,7 @@ async fn a_call_is_handed_back_when_the_reply_to_that_is_lost() {
     shop.until_inside(1).await;
     ways.proxy.lose_reply_to("{queue:");
     worker.stop().await;
-    assert_eq!(ways.proxy.lost_replies(), 1);
+    ways.proxy.assert_lost_replies(1).await;
     let worker = shop.work(&ways.direct);
     assert_eq!(end(&ways.direct, ticket).await, JobOutcome::Done);
     worker.stop().await;
@@ -156,7 +156,8 @@ async fn cancelling_says_what_it_did_when_its_reply_is_lost() {
     ways.warm_up().await;
     ways.proxy.lose_reply_to("{queue:");
     let cancelled = ways.watched.queue().cancel(ticket).await.unwrap();
-    assert_eq!((cancelled, ways.proxy.lost_replies()), (Cancellation::Cancelled, 1));
+    assert_eq!(cancelled, Cancellation::Cancelled);
+    ways.proxy.assert_lost_replies(1).await;
     assert_eq!(counts(&ways.direct).await, [0; 4]);
 }
 
@@ -166,7 +167,7 @@ async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
     let (ways, shop, tickets) = with_dead_letters(&server).await;
     ways.proxy.lose_reply_to("{queue:");
     let sent = ways.watched.queue().retry(tickets[0]).await;
-    assert_eq!(ways.proxy.lost_replies(), 1);
+    ways.proxy.assert_lost_replies(1).await;
     assert!(sent.unwrap(), "it was sent back, and says that it was not");
     assert_eq!(counts(&ways.direct).await[3], 2);
     let worker = shop.work(&ways.direct);
@@ -233,7 +234,7 @@ async fn looking_answers_when_a_reply_is_lost() {
     assert!(queue.get(tickets[0]).await.unwrap().is_some());
     ways.proxy.lose_reply_to("{queue:");
     assert!(matches!(queue.wait(tickets[0]).await.unwrap(), JobOutcome::Dead { .. }));
-    assert_eq!(ways.proxy.lost_replies(), 4);
+    ways.proxy.assert_lost_replies(4).await;
 }
 
 #[tokio::test]

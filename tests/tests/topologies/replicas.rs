@@ -198,6 +198,6 @@ async fn a_repeated_request_is_confirmed_by_a_replica_too() {
     replication.replicas[0].pause();
     proxy.lose_reply_to("lock:job");
     unavailable(&manager, "job").await;
-    assert_eq!(proxy.lost_replies(), 1);
+    proxy.assert_lost_replies(1).await;
     until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
 }
