@@ -325,6 +325,29 @@ async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
     assert!(matches!(call.await, Err(LockError::ShutDown { .. })));
 }
 
+/// While the grant is in flight, the server may lose the lock and grant it with a larger fencing
+/// token. A call that starts after that must not get the smaller one.
+#[tokio::test(start_paused = true)]
+async fn a_call_never_gets_a_fencing_token_that_was_requested_before_it_started() {
+    let grant = |first| {
+        let first = Fence::from(first);
+        Ok(Acquired::granted(Fences { first, count: 64 }))
+    };
+    for is_cancelled in [false, true] {
+        let replies = [(AT_ONCE, Ok(BUSY)), (ms(500), grant(100)), (ms(50), grant(200))];
+        let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+        let options = waiting(LONG);
+        // The first call either hands its lease off, or leaves the grant to the acquire task.
+        let first = timeout(if is_cancelled { ms(400) } else { LONG }, acquire(&manager, &options));
+        let later = async {
+            sleep(ms(300)).await;
+            acquire(&manager, &options).await.unwrap().inner().fence.get()
+        };
+        let (was_cancelled, fence) = tokio::join!(first.map(|outcome| outcome.is_err()), later);
+        assert_eq!((was_cancelled, fence), (is_cancelled, 200));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_retry_has_a_new_token() {
     let backend = MockBackend::default().acquires([(AT_ONCE, unknown()), (AT_ONCE, Ok(granted()))]);

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::acquire::attempt::Granted;
 use crate::acquire::first_request_limits::FirstRequestLimits;
 use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
@@ -157,18 +158,14 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 
 impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
-        let budget = lease.hand_offs.as_ref();
-        let (left, until) = budget.map_or((0, BootInstant::NEVER), |budget| (budget.left, budget.until));
+        let (budget, none) = (lease.hand_offs.as_ref(), (0, BootInstant::NEVER, BootInstant::NEVER));
+        let (left, sent, until) = budget.map_or(none, |budget| (budget.left, budget.sent, budget.until));
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // Hand off only to callers that started before the grant (`until` is the time of the grant
-        // plus `HAND_OFF_PERIOD`). The server may have lost the lock since then, and granted it to
-        // another holder with a larger fencing token. A newer caller may have seen that token, so
-        // it must not get our smaller one.
-        let was_there = |waiter: &Waiter| waiter.arrived.plus(HAND_OFF_PERIOD) <= until;
+        let was_there = |waiter: &Waiter| waiter.may_use_grant(sent);
         // `is_alike` requires the waiter to have the same `long_hold` label as the lease. That
         // label is part of the lock's value, and shows operators the leader flag and
         // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
@@ -186,6 +183,15 @@ impl HandOff for WaitQueues {
             ))
         });
         let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
+            // The callers of these hand-offs may have come back since the acquire task's last poll,
+            // and could not use its grant. Poll along with the release, which costs no time.
+            if budget.is_some_and(|budget| budget.is_handed_off)
+                && let Some(task) = self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), |queue| {
+                    queue.task()
+                })
+            {
+                task.notify_one();
+            }
             if lease.options.hold_at_least.is_none() {
                 self.turns
                     .release_begins(&lease.claim.keys, lease.claim.value.mode, lease.clock);
@@ -206,6 +212,8 @@ impl HandOff for WaitQueues {
             granted_at: now,
             hand_offs: Some(Box::new(HandOffBudget {
                 left: left - 1,
+                sent,
+                is_handed_off: true,
                 until,
                 position_released,
             })),
@@ -215,10 +223,12 @@ impl HandOff for WaitQueues {
     }
 }
 
-pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usize) -> HandOffBudget {
+pub(crate) fn hand_off_budget(granted: &Granted, others: usize) -> HandOffBudget {
     HandOffBudget {
-        left: (others as u64).min(fences - 1),
-        until: granted_at.plus(HAND_OFF_PERIOD),
+        left: (others as u64).min(granted.fences.count - 1),
+        sent: granted.sent,
+        is_handed_off: false,
+        until: granted.granted_at.plus(HAND_OFF_PERIOD),
         position_released: None,
     }
 }

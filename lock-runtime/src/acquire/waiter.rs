@@ -85,6 +85,13 @@ impl Waiter {
         self.queue_name.is_none()
     }
 
+    /// Returns true if the call started before the grant's request was `sent`. Since then, the
+    /// server may have lost the lock and granted it with a larger fencing token. A later call may
+    /// have seen that token, so it must not get the smaller one.
+    pub(crate) fn may_use_grant(&self, sent: BootInstant) -> bool {
+        self.started <= sent
+    }
+
     pub(crate) fn is_overdue(&self) -> bool {
         self.overdue.load(Ordering::Acquire)
     }

@@ -133,9 +133,8 @@ async fn handed_on(
     loop {
         assert!(start.elapsed() < LATE, "no lease is handed on three times");
         let guard = hold(&other).await;
-        let mut waiting = std::collections::VecDeque::from([ask(request())]);
+        let mut waiting: std::collections::VecDeque<_> = (0..6).map(|_| ask(request())).collect();
         until_queued(server, 1).await;
-        waiting.extend((0..5).map(|_| ask(request())));
         guard.release().await.unwrap();
         let mut guard = soon("the first", waiting.pop_front().unwrap()).await.unwrap();
         let token = server.get("lock:job");

@@ -127,10 +127,12 @@ impl Acquisition<'_, '_> {
             // Request the lock again if the grant does not suit this waiter:
             //
             // - It has the wrong label.
+            // - Its fencing token may be older than this waiter's call.
             // - It has another ttl. Even a longer ttl is unsafe: a renewal would shorten it while
             //   the holder relies on the old deadline.
             // - It came `ByMessage`, so it has only a short ttl, and this waiter never renews.
             if has_wrong_label
+                || !waiter.may_use_grant(granted.sent)
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {
@@ -186,7 +188,7 @@ impl AcquireTask {
             // a conflict, and report `waiter` as the holder.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
-        lease.hand_offs = Some(Box::new(hand_off_budget(now, granted.fences.count, others)));
+        lease.hand_offs = Some(Box::new(hand_off_budget(&granted, others)));
         waiter.grant(lease, &self.acquirer.active_leases);
         true
     }
