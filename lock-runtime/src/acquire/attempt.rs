@@ -71,6 +71,8 @@ pub(crate) struct Granted {
     pub(crate) free_permits: u32,
     /// When the request was sent. The lease's ttl counts from here.
     pub(crate) sent: BootInstant,
+    /// The server issued `fences` no earlier than this.
+    pub(crate) issued_after: BootInstant,
     pub(crate) ttl: Duration,
     /// When the reply or the notification arrived.
     pub(crate) granted_at: BootInstant,
@@ -189,6 +191,7 @@ impl<'a> Attempt<'a> {
                     fences,
                     free_permits,
                     sent,
+                    issued_after: sent,
                     ttl: request.ttl,
                     granted_at: now,
                 };

@@ -533,6 +533,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
+        let released_at = self.task.with_queue(|queue| queue.released_at);
         // A grant for an older request may have expired, so ignore it. Also ignore a grant with
         // less than half of its ttl left, because the first renewal needs that time.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
@@ -542,6 +543,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             },
             free_permits: 0,
             sent,
+            issued_after: released_at.map_or(sent, |at| at.max(sent)),
             ttl: request.grant_ttl,
             granted_at: now,
         })

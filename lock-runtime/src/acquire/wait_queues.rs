@@ -159,13 +159,14 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
         let (budget, none) = (lease.hand_offs.as_ref(), (0, BootInstant::NEVER, BootInstant::NEVER));
-        let (left, sent, until) = budget.map_or(none, |budget| (budget.left, budget.sent, budget.until));
+        let (left, issued_after, until) =
+            budget.map_or(none, |budget| (budget.left, budget.issued_after, budget.until));
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        let was_there = |waiter: &Waiter| waiter.may_use_grant(sent);
+        let was_there = |waiter: &Waiter| waiter.may_use_grant(issued_after);
         // `is_alike` requires the waiter to have the same `long_hold` label as the lease. That
         // label is part of the lock's value, and shows operators the leader flag and
         // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
@@ -183,14 +184,9 @@ impl HandOff for WaitQueues {
             ))
         });
         let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
-            // The callers of these hand-offs may have come back since the acquire task's last poll,
-            // and could not use its grant. Poll along with the release, which costs no time.
-            if budget.is_some_and(|budget| budget.is_handed_off)
-                && let Some(task) = self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), |queue| {
-                    queue.task()
-                })
-            {
-                task.notify_one();
+            if budget.is_some() && loss.is_none() && lease.claim.value.mode == LockMode::Exclusive {
+                let name = queue_name(&lease.claim.keys, LockMode::Exclusive);
+                self.with(&name, |queue| queue.released_at = Some(lease.clock.now()));
             }
             if lease.options.hold_at_least.is_none() {
                 self.turns
@@ -212,8 +208,7 @@ impl HandOff for WaitQueues {
             granted_at: now,
             hand_offs: Some(Box::new(HandOffBudget {
                 left: left - 1,
-                sent,
-                is_handed_off: true,
+                issued_after,
                 until,
                 position_released,
             })),
@@ -226,8 +221,7 @@ impl HandOff for WaitQueues {
 pub(crate) fn hand_off_budget(granted: &Granted, others: usize) -> HandOffBudget {
     HandOffBudget {
         left: (others as u64).min(granted.fences.count - 1),
-        sent: granted.sent,
-        is_handed_off: false,
+        issued_after: granted.issued_after,
         until: granted.granted_at.plus(HAND_OFF_PERIOD),
         position_released: None,
     }

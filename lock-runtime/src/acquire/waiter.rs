@@ -85,11 +85,11 @@ impl Waiter {
         self.queue_name.is_none()
     }
 
-    /// Returns true if the call started before the grant's request was `sent`. Since then, the
-    /// server may have lost the lock and granted it with a larger fencing token. A later call may
-    /// have seen that token, so it must not get the smaller one.
-    pub(crate) fn may_use_grant(&self, sent: BootInstant) -> bool {
-        self.started <= sent
+    /// Returns true if the call started before the grant's fencing token was issued. Since then,
+    /// the server may have lost the lock and granted it with a larger token. A later call may have
+    /// seen that token, so it must not get the smaller one.
+    pub(crate) fn may_use_grant(&self, issued_after: BootInstant) -> bool {
+        self.started <= issued_after
     }
 
     pub(crate) fn is_overdue(&self) -> bool {

@@ -132,7 +132,7 @@ impl Acquisition<'_, '_> {
             //   the holder relies on the old deadline.
             // - It came `ByMessage`, so it has only a short ttl, and this waiter never renews.
             if has_wrong_label
-                || !waiter.may_use_grant(granted.sent)
+                || !waiter.may_use_grant(granted.issued_after)
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {

@@ -376,10 +376,8 @@ pub(crate) struct HandOffBudget {
     /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
     /// only a limited number when it granted the lock.
     pub(crate) left: u64,
-    /// When the request that reserved those fencing tokens was sent.
-    pub(crate) sent: BootInstant,
-    /// True if this lease came from a hand-off, not from the server.
-    pub(crate) is_handed_off: bool,
+    /// The server issued those fencing tokens no earlier than this.
+    pub(crate) issued_after: BootInstant,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
     /// The lease's release waits on this token, which is cancelled once this process has left the
