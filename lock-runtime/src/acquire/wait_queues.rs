@@ -184,6 +184,7 @@ impl HandOff for WaitQueues {
             ))
         });
         let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
+            // Lets the callers that have arrived since the task's last poll use its next grant.
             if budget.is_some() && loss.is_none() && lease.claim.value.mode == LockMode::Exclusive {
                 let name = queue_name(&lease.claim.keys, LockMode::Exclusive);
                 self.with(&name, |queue| queue.released_at = Some(lease.clock.now()));
