@@ -217,11 +217,14 @@ async fn in_steps(
     });
     let (fences, free_permits): (Vec<_>, Vec<_>) = grants.unzip();
     let fence = fences.iter().copied().max().unwrap_or(Fence::from(0));
-    let (behind, timeout) = (steps.iter().zip(&fences).filter(|(_, own)| **own < fence), timeout());
-    let raised: Vec<_> = behind
-        .map(|(step, _)| backend.raise_fence(step.name(), fence, timeout))
-        .collect();
-    join_all(raised).await.into_iter().collect::<Result<(), _>>()?;
+    // The token of a reservation is never used, because all its locks are requested again.
+    if keeps == Keeps::Nothing {
+        let (behind, timeout) = (steps.iter().zip(&fences).filter(|(_, own)| **own < fence), timeout());
+        let raised: Vec<_> = behind
+            .map(|(step, _)| backend.raise_fence(step, fence, request.ttl, timeout))
+            .collect();
+        join_all(raised).await.into_iter().collect::<Result<(), _>>()?;
+    }
     taken.steps.clear();
     Ok(Acquired::Granted {
         fences: Fences::one(fence),

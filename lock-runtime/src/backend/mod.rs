@@ -227,10 +227,18 @@ pub(crate) trait Backend: Send + Sync + 'static {
         in_order(claim.parts().into_owned())
     }
 
-    /// Makes future fencing tokens of the lock `name` larger than `fence`. A multi-lock call uses
-    /// the largest token of its locks, so the other locks' counters must catch up. Not needed if
-    /// all locks share one counter.
-    fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
+    /// Makes `fence` the fencing token of `step`, which was granted for `ttl` with a smaller one. A
+    /// multi-lock call uses the largest token of its locks, so the other locks' counters must catch
+    /// up. Not needed if all tokens come from one sequence.
+    ///
+    /// Fails if another holder may have the same token, because the lock was lost in the meantime.
+    fn raise_fence<'a>(
+        &'a self,
+        _step: &'a Claim,
+        _fence: Fence,
+        _ttl: Duration,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 

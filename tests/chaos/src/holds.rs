@@ -29,6 +29,8 @@ pub(crate) struct Verdict {
     /// Holds whose fencing token is not larger than that of one that was granted before they were
     /// asked for.
     pub(crate) backwards: u64,
+    /// Holds that have the fencing token of an earlier hold of the same key.
+    pub(crate) repeated: u64,
 }
 
 /// Compares all holds, key by key.
@@ -50,6 +52,7 @@ pub(crate) fn judge(holds: &[Hold]) -> Verdict {
         // Fencing tokens of holders side by side say nothing about each other.
         if !is_shared {
             verdict.backwards += backwards(holds);
+            verdict.repeated += repeated(holds);
         }
     }
     verdict
@@ -86,6 +89,18 @@ fn backwards(by_grant: &[Hold]) -> u64 {
         }
         if let Some(earlier) = largest.filter(|earlier| hold.fence <= earlier.fence) {
             eprintln!("a fence went back: {hold:?} after {earlier:?}");
+            count += 1;
+        }
+    }
+    count
+}
+
+/// Of one key.
+fn repeated(holds: &[Hold]) -> u64 {
+    let (mut by_fence, mut count) = (BTreeMap::new(), 0);
+    for hold in holds {
+        if let Some(earlier) = by_fence.insert(hold.fence, hold) {
+            eprintln!("a fence was given twice: {hold:?} after {earlier:?}");
             count += 1;
         }
     }
@@ -143,6 +158,11 @@ mod tests {
     fn a_fence_that_does_not_grow_is_seen() {
         assert_eq!(judge(&[hold(5, 0, 10, 20), hold(5, 30, 40, 50)]).backwards, 1);
         assert_eq!(judge(&[hold(5, 0, 10, 20), hold(4, 30, 40, 50)]).backwards, 1);
+    }
+
+    #[test]
+    fn of_two_that_were_asked_for_at_once_the_same_fence_is_seen() {
+        assert_eq!(judge(&[hold(5, 0, 10, 20), hold(5, 5, 30, 40)]).repeated, 1);
     }
 
     #[test]

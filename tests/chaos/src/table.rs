@@ -77,7 +77,10 @@ pub(crate) fn table(plan: &Plan, took: Duration, record: &Record, findings: &Fin
         ("updates", counted.accepted.to_string()),
         ("stale reads that fences stopped", counted.stale_reads.to_string()),
         ("stale writes that fences stopped", counted.stale_writes.to_string()),
-        ("fences given twice (must be 0)", counted.repeated.to_string()),
+        (
+            "fences given twice (must be 0)",
+            counted.repeated.max(holds.repeated).to_string(),
+        ),
         ("fences that went back (must be 0)", holds.backwards.to_string()),
         ("lost updates (must be 0)", counted.lost.to_string()),
         ("keys left over (must be 0)", findings.left_over.len().to_string()),
@@ -103,12 +106,13 @@ pub(crate) fn is_well(record: &Record, findings: &Findings) -> bool {
     let broken = [
         counted.lost,
         counted.repeated,
+        findings.holds.repeated,
         findings.holds.backwards,
         record.crashed,
         record.wrongs,
     ];
     let overlaps_are_allowed = !findings.forgetful.is_empty() || findings.holds.overlaps == 0;
-    broken == [0; 5]
+    broken == [0; 6]
         && overlaps_are_allowed
         && findings.left_over.is_empty()
         && record.acquired > 0

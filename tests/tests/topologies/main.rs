@@ -21,6 +21,7 @@ mod high_latency;
 mod holders;
 mod jobs;
 mod lock_modes;
+mod lost_during_acquire;
 mod one_address;
 mod permissions;
 mod proxies;

@@ -63,8 +63,9 @@ use self::waiter_hints::WaiterHints;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup, retry_transient,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
+    Capabilities, Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup,
+    retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -280,12 +281,35 @@ impl Backend for RedisBackend {
         steps.collect()
     }
 
-    fn raise_fence<'a>(&'a self, name: &'a str, fence: Fence, timeout: Duration) -> BackendFuture<'a, ()> {
+    fn raise_fence<'a>(
+        &'a self,
+        step: &'a Claim,
+        fence: Fence,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
+            if !self.names().by_slot {
+                return Ok(());
+            }
             let deadline = self.deadline(timeout)?;
             let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
-            let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-            self.0.topology.run(name, &script, None, &deadline).await.map(drop)
+            let script = RAISE_STREAM.keys(1).arg((self.names().fences(step.name()), id));
+            if self.0.topology.run(step.name(), &script, None, &deadline).await? == Value::Int(1) {
+                return Ok(());
+            }
+            // The slot may have issued this token. If the claim still holds its locks, the token
+            // went to another key.
+            let parts = step.parts();
+            let claims: Vec<_> = parts.iter().map(|part| (part, ttl)).collect();
+            for renewed in self.renew_all(&claims, &deadline).await {
+                if renewed? != Renewed::Extended {
+                    return Err(BackendError::transient(
+                        "the server lost one of the call's locks while the others were acquired; retry the acquire",
+                    ));
+                }
+            }
+            Ok(())
         })
     }
 

@@ -18,7 +18,12 @@
 //! If the votes of a majority count, the proposal becomes the token, and the acquire needs only
 //! this *one request*. Otherwise the claim chooses a token above all counters in the replies, and
 //! sends a *second request* (`raise_fence`). Each server on which the claim still holds the lock
-//! raises its counter to that token. This must succeed on a majority.
+//! raises its counter to that token. A majority must *confirm* it. A server confirms if its counter
+//! was below the token at some time while the claim held the lock there: at its vote, if the claim
+//! saw that vote, or else at the second request.
+//!
+//! A multi-key claim uses the largest token of its locks, and sends the second request for the
+//! others.
 //!
 //! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored
 //! A's token, and a majority granted B the lock, so at least one server did both. This common
@@ -41,6 +46,10 @@
 //! sends the second request, which checks that B still holds a majority. A server that restarts
 //! without its data is safe: it grants no locks until the longest ttl has elapsed
 //! (`restart_guard.rs`).
+//!
+//! Even if a server does lose the lock, A and B never get the same token. Some server confirmed
+//! both. Whichever claim held the lock there later found the other's token in the counter, or a
+//! restarted counter, and confirmed a larger one.
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
 //! few of them reply, or the counter was deleted, the counter restarts at the server's time plus 10
@@ -83,6 +92,7 @@ use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
+use crate::fence::Fence;
 
 pub(crate) struct RedlockBackend(Arc<QuorumServers>);
 
@@ -192,6 +202,16 @@ impl Backend for RedlockBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired> {
         Box::pin(self.0.acquire(claim, request.ttl, timeout))
+    }
+
+    fn raise_fence<'a>(
+        &'a self,
+        claim: &'a Claim,
+        fence: Fence,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        Box::pin(self.0.raise_fence(claim, fence, ttl, timeout))
     }
 
     fn renew<'a>(

@@ -11,6 +11,8 @@ struct Votes {
     requests: Vec<VoteRequest>,
     /// Once set, no more vote requests may be sent.
     is_released: bool,
+    /// The servers whose votes granted the claim. Its fencing token is above their counters.
+    voters: Vec<usize>,
 }
 
 #[derive(Clone)]
@@ -30,6 +32,7 @@ impl PendingClaim {
         Self(Mutex::new(Votes {
             requests: vec![VoteRequest::NotSent; servers],
             is_released: false,
+            voters: Vec::new(),
         }))
     }
 
@@ -49,6 +52,14 @@ impl PendingClaim {
         let mut votes = self.0.lock();
         votes.is_released = true;
         matches!(votes.requests[server], VoteRequest::NotSent)
+    }
+
+    pub(super) fn set_voters(&self, voters: Vec<usize>) {
+        self.0.lock().voters = voters;
+    }
+
+    pub(super) fn is_voter(&self, server: usize) -> bool {
+        self.0.lock().voters.contains(&server)
     }
 
     pub(super) fn vote(&self, server: usize) -> VoteRequest {

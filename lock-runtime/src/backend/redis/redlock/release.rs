@@ -52,7 +52,7 @@ impl QuorumServers {
             self.releases.record_released(claim.value.token);
         }
         let (background, tasks) = (self.background()?, self.releases.tasks());
-        let pending_claim = self.claims.lock().remove(&claim.value.token);
+        let pending_claim = self.remove_claim(claim);
         Ok(FanOut::new(self, &background, |server| {
             let release = ServerRelease {
                 server,

@@ -54,8 +54,7 @@ impl QuorumServers {
         // The claim needs no new fencing token. Proposing 0 takes the lock without using one up.
         let request = Arc::new(vote_script(claim, ttl, 0));
         for &server in members {
-            let pending_claim = self.claims.lock().get(&claim.value.token).cloned();
-            if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
+            if let (Some(pending_claim), Ok(background)) = (self.pending_claim(claim), self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
                 let timeout = ttl.min(REPLY_TIMEOUT);
                 // Ignore the result: the next renewal shows whether the lock was restored.

@@ -35,6 +35,17 @@ pub(super) enum Vote {
     },
 }
 
+/// One server's reply to a request to raise its fencing token counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Raise {
+    /// The counter was below the token.
+    Raised,
+    /// The counter had already reached the token, which another claim may therefore have.
+    Reached,
+    /// The claim does not hold the lock on this server.
+    NotHeld,
+}
+
 fn parse_vote(reply: &Value) -> BackendResult<Vote> {
     let number = |number: &i64| u64::try_from(*number).map_err(|_| unexpected(reply));
     let parts = match reply {
@@ -106,12 +117,13 @@ impl RedisBackend {
     }
 
     /// Raises the server's fencing token counter to the token in `call`, so that later holders
-    /// get larger tokens. Returns false if the claim does not hold the lock on this server.
-    pub(super) async fn raise_fence(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<bool> {
+    /// get larger tokens.
+    pub(super) async fn raise_fence(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Raise> {
         let deadline = self.deadline(timeout)?;
         match self.0.topology.run("", call, None, &deadline).await? {
-            Value::Int(-1) => Ok(false),
-            Value::Int(0..) => Ok(true),
+            Value::Int(-1) => Ok(Raise::NotHeld),
+            Value::Int(0) => Ok(Raise::Raised),
+            Value::Int(1..) => Ok(Raise::Reached),
             reply => Err(unexpected(&reply)),
         }
     }

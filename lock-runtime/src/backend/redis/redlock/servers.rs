@@ -13,6 +13,7 @@ use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendResult, Claim, runtime_ended};
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::key::Key;
 use crate::mutex::Mutex;
 
 pub(super) struct QuorumServers {
@@ -22,8 +23,9 @@ pub(super) struct QuorumServers {
     /// Increases on each reconnection to any server, because that server may have lost data.
     pub(super) data_loss_epoch: Arc<watch::Sender<u64>>,
     pub(super) background: RuntimeRef,
-    /// The claims that are being acquired or are held, by owner token.
-    pub(super) claims: Mutex<HashMap<Uuid, Arc<PendingClaim>>>,
+    /// The claims that are being acquired or are held. The parts of a multi-key claim have the same
+    /// owner token, but each has its own votes.
+    pub(super) claims: Mutex<HashMap<(Uuid, Key), Arc<PendingClaim>>>,
     pub(super) releases: ReleaseRetries,
     pub(super) proposals: FenceProposals,
 }
@@ -41,6 +43,19 @@ impl QuorumServers {
     /// Registers a claim that is being acquired, or returns its entry from an earlier attempt.
     pub(super) fn add_claim(&self, claim: &Claim) -> Arc<PendingClaim> {
         let new = || Arc::new(PendingClaim::new(self.members.len()));
-        Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
+        Arc::clone(self.claims.lock().entry(id(claim)).or_insert_with(new))
     }
+
+    /// Returns `None` if the claim was released.
+    pub(super) fn pending_claim(&self, claim: &Claim) -> Option<Arc<PendingClaim>> {
+        self.claims.lock().get(&id(claim)).cloned()
+    }
+
+    pub(super) fn remove_claim(&self, claim: &Claim) -> Option<Arc<PendingClaim>> {
+        self.claims.lock().remove(&id(claim))
+    }
+}
+
+fn id(claim: &Claim) -> (Uuid, Key) {
+    (claim.value.token, claim.key().clone())
 }

@@ -1,0 +1,150 @@
+//! A server loses a lock while an acquire that needs several requests is in progress. Two holders of
+//! a key must still never have the same fencing token, because a resource cannot tell them apart.
+
+use std::slice::from_ref;
+
+use lock_runtime::{Fence, LockManager, LockRequest};
+use lock_tests::{ClusterGroup, Proxy, RedisServer, RedlockGroup, eventually, spawn, within};
+use tokio::task::JoinHandle;
+
+use crate::support::{LATE, full, manager};
+
+/// Far ahead of all clocks, in ms since 1970, so that only the counters decide.
+const FUTURE: u64 = 4_000_000_000_000;
+
+/// A manager with a proxy of its own in front of each server.
+async fn behind_proxies(group: &RedlockGroup, owner: &str) -> (LockManager, Vec<Proxy>) {
+    let proxies: Vec<_> = group.members.iter().map(Proxy::to).collect();
+    let addresses: Vec<_> = proxies.iter().map(|to| format!("127.0.0.1:{}", to.port())).collect();
+    let locks = manager(&format!("redlock://{}", addresses.join(",")), owner).await;
+    // Connects and loads the scripts, so that each later step is one request.
+    for _ in 0..2 {
+        turn(locks.lock_all(["warm", "up"])).await.unwrap();
+    }
+    (locks, proxies)
+}
+
+/// Acquires and releases in a task, and returns the fencing token.
+fn turn(request: LockRequest) -> JoinHandle<Fence> {
+    spawn(async move {
+        let guard = within(LATE, "a turn", request.wait(LATE).acquire()).await.unwrap();
+        let fence = guard.fence();
+        // Fails if the lock was lost, which some tests intend.
+        drop(guard.release().await);
+        fence
+    })
+}
+
+/// Makes the next acquire store its fencing token with a second request.
+fn set_counters_ahead(group: &RedlockGroup) {
+    for member in &group.members {
+        member.cli(&["SET", "lock:distributed-lock:fence", &(FUTURE * 1_000).to_string()]);
+    }
+}
+
+fn freeze_before_the(number: usize, key: &str, proxies: &[Proxy]) {
+    for proxy in proxies {
+        proxy.freeze_before_the(number, &full(key));
+    }
+}
+
+async fn until_frozen(proxies: &[Proxy]) {
+    eventually("the request is sent", LATE, async || {
+        proxies.iter().all(Proxy::is_frozen)
+    })
+    .await;
+}
+
+async fn lose(key: &str, servers: &[RedisServer]) {
+    for server in servers {
+        eventually("the lock is lost", LATE, async || {
+            server.cli(&["DEL", &full(key)]) == "1"
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn on_redlock_a_lost_key_is_not_held_with_the_token_of_the_next_key() {
+    let group = RedlockGroup::start(3);
+    let (one, to_one) = behind_proxies(&group, "one").await;
+    let (two, to_two) = behind_proxies(&group, "two").await;
+    set_counters_ahead(&group);
+    freeze_before_the(1, "second", &to_one);
+    let both = turn(one.lock_all(["first", "second"]));
+    until_frozen(&to_one).await;
+    lose("first", &group.members).await;
+    // Both calls now choose the token after the one that was issued for the lost lock.
+    freeze_before_the(2, "first", &to_two);
+    let single = turn(two.lock("first"));
+    until_frozen(&to_two).await;
+    to_one.iter().for_each(Proxy::thaw);
+    eventually("the second key has its token", LATE, async || {
+        let counter = group.members[0].get("lock:distributed-lock:fence").unwrap();
+        counter.parse::<u64>().unwrap() > FUTURE * 1_000 + 1
+    })
+    .await;
+    to_two.iter().for_each(Proxy::thaw);
+    assert_ne!(both.await.unwrap(), single.await.unwrap());
+}
+
+#[tokio::test]
+async fn on_redlock_a_late_vote_does_not_confirm_a_token_that_its_server_has_issued() {
+    let group = RedlockGroup::start(3);
+    let (one, proxies) = behind_proxies(&group, "one").await;
+    let (two, _to_two) = behind_proxies(&group, "two").await;
+    set_counters_ahead(&group);
+    proxies[2].freeze();
+    freeze_before_the(2, "job", &proxies[..2]);
+    let slow = turn(one.lock("job"));
+    until_frozen(&proxies).await;
+    lose("job", &group.members[..1]).await;
+    let quick = turn(two.lock("job")).await.unwrap();
+    // The slow call now has the lock on the last two servers, but has not heard the last one's vote.
+    proxies.iter().for_each(Proxy::thaw);
+    let slow = slow.await.unwrap();
+    assert!(slow > quick, "{slow} after {quick}");
+}
+
+#[tokio::test]
+async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after_its_vote() {
+    let group = RedlockGroup::start(3);
+    let (one, proxies) = behind_proxies(&group, "one").await;
+    let (two, _to_two) = behind_proxies(&group, "two").await;
+    set_counters_ahead(&group);
+    proxies[2].freeze();
+    freeze_before_the(2, "job", &proxies[..2]);
+    let call = spawn(async move { one.lock("job").try_acquire().await });
+    until_frozen(&proxies).await;
+    // Raises the counters, so that the last server cannot confirm the call's token.
+    turn(two.lock("other")).await.unwrap();
+    proxies[1..].iter().for_each(Proxy::thaw);
+    assert!(call.await.unwrap().unwrap().is_some());
+}
+
+#[tokio::test]
+async fn in_a_cluster_a_lost_key_is_not_held_with_the_token_of_another_slot() {
+    let mut cluster = ClusterGroup::start();
+    let (one, two) = (
+        manager(&cluster.url(), "one").await,
+        manager(&cluster.url(), "two").await,
+    );
+    let mut nodes = [0, 1];
+    let key_on = |node| cluster.key_on(node, &full("account:"));
+    nodes.sort_by_key(|node| cluster.slot_of(&key_on(*node)));
+    let keys = nodes.map(|node| key_on(node).replacen(&full(""), "", 1));
+    turn(one.lock_all(keys.clone())).await.unwrap();
+    // The first slot's second token equals the second slot's first token.
+    for (node, sequence) in nodes.into_iter().zip([1, 2]) {
+        let node = cluster.node(node);
+        let stream = node.cli(&["KEYS", "lock:distributed-lock:fences*"]);
+        node.cli(&["XADD", &stream, &format!("{FUTURE}-{sequence}"), "f", ""]);
+    }
+    cluster.pause(nodes[1]);
+    let both = turn(one.lock_all(keys.clone()));
+    lose(&keys[0], from_ref(cluster.node(nodes[0]))).await;
+    let single = turn(two.lock(keys[0].clone())).await.unwrap();
+    cluster.resume(nodes[1]);
+    let both = both.await.unwrap();
+    assert!(both > single, "{both} after {single}");
+}
