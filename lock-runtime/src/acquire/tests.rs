@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -314,6 +314,18 @@ async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiter_that_misses_its_lease_goes_behind_the_waiters_of_other_processes() {
+    let replies = [BUSY, granted(), granted()].map(|reply| (AT_ONCE, Ok(reply)));
+    let (backend, manager) = MockBackend::default().acquires(replies).manager();
+    let options = waiting(LONG).ttl(ms(100)).never_renew();
+    let mut call = pin!(acquire(&manager, &options));
+    assert!(call.as_mut().now_or_never().is_none());
+    sleep(ms(200)).await;
+    call.await.unwrap();
+    assert_eq!(*backend.waited.lock().unwrap(), [Duration::ZERO; 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
     let replies = [BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply)));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
@@ -346,6 +358,27 @@ async fn a_call_never_gets_a_fencing_token_that_was_requested_before_it_started(
         let (was_cancelled, fence) = tokio::join!(first.map(|outcome| outcome.is_err()), later);
         assert_eq!((was_cancelled, fence), (is_cancelled, 200));
     }
+}
+
+/// A notification does not say when the server issued its token, so that may be as early as the
+/// request that queued the claim.
+#[tokio::test(start_paused = true)]
+async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older_than_the_call() {
+    let queued = (AT_ONCE, Ok(Acquired::Queued(None)));
+    let newer = (ms(50), Ok(Acquired::granted(Fences::one(Fence::from(200)))));
+    let (backend, manager) = MockBackend::default()
+        .acquires([(AT_ONCE, Ok(BUSY)), queued, newer])
+        .manager();
+    let grant = Notification::Granted {
+        fence: Fence::from(100),
+        request_number: 1,
+    };
+    *backend.notification.lock().unwrap() = Some((Instant::now() + ms(500), grant));
+    let fence_after = async |delay| {
+        sleep(delay).await;
+        acquire(&manager, &waiting(LONG)).await.unwrap().inner().fence.get()
+    };
+    assert_eq!(tokio::join!(fence_after(AT_ONCE), fence_after(ms(300))), (100, 200));
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,7 +22,6 @@ use crate::acquire::first_request_limits::FirstRequestLimits;
 use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
-use crate::background::clock::BootInstant;
 use crate::context::ManagerContext;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
@@ -158,34 +157,11 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 
 impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
-        let (budget, none) = (lease.hand_offs.as_ref(), (0, BootInstant::NEVER, BootInstant::NEVER));
-        let (left, issued_after, until) =
-            budget.map_or(none, |budget| (budget.left, budget.issued_after, budget.until));
-        let now = if left > 0 { lease.clock.now() } else { until };
-        let may_hand_off = loss.is_none()
-            && now < until
-            && lease.options.hold_at_least.is_none()
-            && !lease.context.is_closed_to(Caller::Outside);
-        let was_there = |waiter: &Waiter| waiter.may_use_grant(issued_after);
-        // `is_alike` requires the waiter to have the same `long_hold` label as the lease. That
-        // label is part of the lock's value, and shows operators the leader flag and
-        // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
-        // for the new holder.
-        let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
-        let taken = may_hand_off.then(|| {
-            let (deadline, renewal) = lease.schedule_after_hand_off(now);
-            let is_enough = |waiter: &Waiter| is_enough_for(waiter, lease.options.ttl, deadline.since(now));
-            let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough(waiter);
-            let name = queue_name(&lease.claim.keys, lease.claim.value.mode);
-            Some((
-                self.with(&name, |queue| queue.take_for_hand_off(can_use))?,
-                deadline,
-                renewal,
-            ))
-        });
-        let Some(((waiter, position_released, wake), deadline, renewal)) = taken.flatten() else {
+        let budget = lease.hand_offs.as_deref().filter(|_| loss.is_none());
+        let is_handed_off = budget.is_some_and(|budget| self.try_hand_off(lease, budget, active_leases));
+        if !is_handed_off {
             // Lets the callers that have arrived since the task's last poll use its next grant.
-            if budget.is_some() && loss.is_none() && lease.claim.value.mode == LockMode::Exclusive {
+            if budget.is_some() && lease.claim.value.mode == LockMode::Exclusive {
                 let name = queue_name(&lease.claim.keys, LockMode::Exclusive);
                 self.with(&name, |queue| queue.released_at = Some(lease.clock.now()));
             }
@@ -193,6 +169,32 @@ impl HandOff for WaitQueues {
                 self.turns
                     .release_begins(&lease.claim.keys, lease.claim.value.mode, lease.clock);
             }
+        }
+        is_handed_off
+    }
+}
+
+impl WaitQueues {
+    /// Returns false if `budget` is used up, or the next waiter cannot use this lease.
+    fn try_hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget, active_leases: &Arc<ActiveLeases>) -> bool {
+        if budget.left == 0 || lease.options.hold_at_least.is_some() || lease.context.is_closed_to(Caller::Outside) {
+            return false;
+        }
+        let now = lease.clock.now();
+        if now >= budget.until {
+            return false;
+        }
+        let (deadline, renewal) = lease.schedule_after_hand_off(now);
+        // The `long_hold` label is part of the lock's value, and shows operators the leader flag and
+        // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
+        // for the new holder.
+        let can_use = |waiter: &Waiter| {
+            waiter.may_use_grant(budget.issued_after)
+                && LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold
+                && is_enough_for(waiter, lease.options.ttl, deadline.since(now))
+        };
+        let name = queue_name(&lease.claim.keys, lease.claim.value.mode);
+        let Some((waiter, position_released, wake)) = self.with(&name, |queue| queue.take_for_hand_off(can_use)) else {
             return false;
         };
         if let Wake::Task(task) = wake {
@@ -208,10 +210,9 @@ impl HandOff for WaitQueues {
             next_renewal,
             granted_at: now,
             hand_offs: Some(Box::new(HandOffBudget {
-                left: left - 1,
-                issued_after,
-                until,
+                left: budget.left - 1,
                 position_released,
+                ..*budget
             })),
         };
         waiter.grant(grant, active_leases);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
@@ -38,6 +38,10 @@ pub(crate) struct MockBackend {
     #[cfg(feature = "once")]
     pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
     requests: Mutex<Vec<(Instant, Request)>>,
+    /// The `waited` of each acquire request so far, which sets its position in the wait queue.
+    pub(crate) waited: Mutex<Vec<Duration>>,
+    /// A notification for the next subscriber, and when it arrives.
+    pub(crate) notification: Mutex<Option<(Instant, Notification)>>,
     /// For each renewal request so far, its number of locks and its timeout. Renewals always
     /// succeed.
     pub(crate) renewed: Mutex<Vec<(usize, Duration)>>,
@@ -227,7 +231,7 @@ impl Backend for MockBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        _request: &'a AcquireRequest,
+        request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired> {
         // The scripted replies are for the test's calls, so the circuit breaker's probes get none.
@@ -235,6 +239,7 @@ impl Backend for MockBackend {
             return Box::pin(reply(None, timeout));
         }
         self.record(Request::Acquire(claim.value.text()));
+        self.waited.lock().unwrap().push(request.waited);
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
     }
@@ -270,18 +275,25 @@ impl Backend for MockBackend {
     }
 
     fn subscribe(&self, _to: SubscribeTo<'_>) -> Box<dyn Subscription> {
-        Box::new(Silent)
+        Box::new(Scripted(self.notification.lock().unwrap().take()))
     }
 }
 
-struct Silent;
+struct Scripted(Option<(Instant, Notification)>);
 
-impl Subscription for Silent {
+impl Subscription for Scripted {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        Box::pin(std::future::pending())
+        let Some((at, notification)) = self.0 else {
+            return Box::pin(std::future::pending());
+        };
+        Box::pin(async move {
+            sleep_until(at).await;
+            self.0 = None;
+            notification
+        })
     }
 }
