@@ -149,9 +149,26 @@ impl AcquireTask {
             (refused, queue.waiters().len())
         });
         for waiter in refused {
-            waiter.finish(Err(error_for(&waiter, not_granted, self.now())));
+            waiter.finish(Err(self.error_for(&waiter, not_granted)));
         }
         if left == 0 { Break(()) } else { Continue(()) }
+    }
+
+    fn error_for(&self, waiter: &Waiter, not_granted: &NotGranted) -> LockError {
+        let now = self.now();
+        match not_granted {
+            NotGranted::Busy(holder) | NotGranted::Queued(holder) => waiter.conflict_error(now, holder.clone()),
+            NotGranted::ShutDown => waiter.shut_down_error(),
+            // A split vote is no outage. But it is a conflict only if someone has held the lock
+            // during the wait. Otherwise all competitors could skip their work.
+            NotGranted::Failed(failure)
+                if failure.kind == BackendErrorKind::Split
+                    && self.with_queue(|queue| queue.was_busy_since(waiter.started)) =>
+            {
+                waiter.conflict_error(now, None)
+            }
+            NotGranted::Failed(failure) => failure.without_source().into_lock_error(waiter.key()),
+        }
     }
 }
 
@@ -579,14 +596,6 @@ impl<'a, 'b> Acquisition<'a, 'b> {
         }
         context.result_waiters.publish(&task.name, read, &record);
         task.wait_for_change(CALLER_TIMEOUT).await;
-    }
-}
-
-fn error_for(waiter: &Waiter, not_granted: &NotGranted, now: BootInstant) -> LockError {
-    match not_granted {
-        NotGranted::Busy(holder) | NotGranted::Queued(holder) => waiter.conflict_error(now, holder.clone()),
-        NotGranted::ShutDown => waiter.shut_down_error(),
-        NotGranted::Failed(failure) => failure.without_source().into_lock_error(waiter.key()),
     }
 }
 

@@ -382,6 +382,20 @@ async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_that_ends_with_a_split_vote_is_a_conflict_if_the_lock_was_held_meanwhile() {
+    let split = || failed(BackendErrorKind::Split, Applied::Unknown);
+    for (first, is_conflict) in [(Ok(BUSY), true), (split(), false)] {
+        let replies = std::iter::once(first).chain(std::iter::repeat_with(split).take(100));
+        let backend = MockBackend::default().acquires(replies.map(|reply| (ms(40), reply)));
+        let error = call(backend, &waiting(ms(2_000))).await.0.unwrap_err();
+        assert_eq!(
+            (error.is_conflict(), error.is_unavailable()),
+            (is_conflict, !is_conflict)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_retry_has_a_new_token() {
     let backend = MockBackend::default().acquires([(AT_ONCE, unknown()), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();

@@ -363,6 +363,10 @@ impl WaitQueue {
         self.busy_at.is_some_and(|at| now < at.plus(time))
     }
 
+    pub(super) fn was_busy_since(&self, time: BootInstant) -> bool {
+        self.busy_at >= Some(time)
+    }
+
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
         if self.waiters.front().is_some_and(|first| Arc::ptr_eq(first, waiter)) {
             return Some(0);
