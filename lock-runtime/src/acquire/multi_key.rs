@@ -219,11 +219,17 @@ async fn in_steps(
     let fence = fences.iter().copied().max().unwrap_or(Fence::from(0));
     // The token of a reservation is never used, because all its locks are requested again.
     if keeps == Keeps::Nothing {
-        let (behind, timeout) = (steps.iter().zip(&fences).filter(|(_, own)| **own < fence), timeout());
+        let behind = steps.iter().zip(&fences).filter(|(_, own)| **own < fence);
         let raised: Vec<_> = behind
-            .map(|(step, _)| backend.raise_fence(step, fence, request.ttl, timeout))
+            .map(|(step, _)| backend.raise_fence(step, fence, request.ttl, timeout()))
             .collect();
-        join_all(raised).await.into_iter().collect::<Result<(), _>>()?;
+        if let Some(failure) = join_all(raised).await.into_iter().find_map(Result::err) {
+            // Wait for the release, or the retry could find these locks held and report a conflict.
+            if release(acquirer, &steps, request.ttl, timeout()).await {
+                taken.steps.clear();
+            }
+            return Err(failure);
+        }
     }
     taken.steps.clear();
     Ok(Acquired::Granted {

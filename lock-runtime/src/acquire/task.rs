@@ -255,6 +255,8 @@ struct Acquisition<'a, 'b> {
     turn: Option<Turn<'a>>,
     ticket: &'b mut Option<Box<Ticket>>,
     reservation: Reservation,
+    /// True once a grant was older than the call of the waiter that was to get it.
+    had_stale_grant: bool,
 }
 
 impl<'a, 'b> Acquisition<'a, 'b> {
@@ -271,6 +273,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             turn: None,
             ticket,
             reservation: Reservation::default(),
+            had_stale_grant: false,
             waiter,
         }
     }
@@ -373,6 +376,11 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             .zip(notification)
             .and_then(|(queue, message)| self.granted_by(message, queue))
         {
+            let issued_after = self.confirmed_release(granted.sent).await.unwrap_or(granted.sent);
+            let granted = Granted {
+                issued_after,
+                ..granted
+            };
             return self.grant_to_first(granted, Grant::ByMessage);
         }
         #[cfg(feature = "once")]
@@ -550,7 +558,6 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        let released_at = self.task.with_queue(|queue| queue.released_at);
         // A grant for an older request may have expired, so ignore it. Also ignore a grant with
         // less than half of its ttl left, because the first renewal needs that time.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
@@ -560,10 +567,27 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             },
             free_permits: 0,
             sent,
-            issued_after: released_at.map_or(sent, |at| at.max(sent)),
+            issued_after: sent,
             ttl: request.grant_ttl,
             granted_at: now,
         })
+    }
+
+    /// Returns when a caller of this process began to release the lock, if that was after `since`
+    /// and the server confirms that the caller still held it. The server cannot have passed the lock
+    /// to this task before then.
+    async fn confirmed_release(&mut self, since: BootInstant) -> Option<BootInstant> {
+        let release = self.task.with_queue(|queue| queue.last_release.take());
+        let (began, confirmed) = release.filter(|(began, _)| *began > since)?;
+        // If that release caused the grant, its reply is about to arrive. Wait no longer than another
+        // request for the lock would take.
+        let limit = self.task.now().plus(self.attempt.latency.min(CALLER_TIMEOUT));
+        let background = self.task.acquirer.background();
+        background
+            .timeout_at(limit, confirmed.cancelled())
+            .await
+            .ok()
+            .map(|()| began)
     }
 
     /// Reads the cached result, so that waiting `once` calls can return without the lock.

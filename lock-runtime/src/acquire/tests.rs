@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Released};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -379,6 +379,51 @@ async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older
         acquire(&manager, &waiting(LONG)).await.unwrap().inner().fence.get()
     };
     assert_eq!(tokio::join!(fence_after(AT_ONCE), fence_after(ms(300))), (100, 200));
+}
+
+/// A holder that has lost the lock may release it long after the server has passed it on.
+#[tokio::test(start_paused = true)]
+async fn only_a_confirmed_release_shows_that_a_notification_is_newer_than_a_call() {
+    for (released, fence) in [(Released::Done, 101), (Released::Missing, 200)] {
+        let (queued, newer) = (Acquired::Queued(None), Acquired::granted(Fences::one(Fence::from(200))));
+        let (backend, manager) = MockBackend::default()
+            .acquires([BUSY, granted(), BUSY, queued, newer].map(|reply| (ms(40), Ok(reply))))
+            .releases([(ms(40), Ok(released))])
+            .manager();
+        let holder = acquire(&manager, &waiting(LONG)).await.unwrap();
+        let grant = Notification::Granted {
+            fence: Fence::from(100),
+            request_number: 1,
+        };
+        // The notification arrives just before the reply to the release.
+        *backend.notification.lock().unwrap() = Some((Instant::now() + ms(430), grant));
+        let fence_after = async |delay| {
+            sleep(delay).await;
+            acquire(&manager, &waiting(LONG)).await.unwrap().inner().fence.get()
+        };
+        let release = async {
+            sleep(ms(400)).await;
+            drop(holder);
+        };
+        let fences = tokio::join!(fence_after(AT_ONCE), fence_after(ms(300)), release);
+        assert_eq!(fences, (100, fence, ()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_give_up_before_each_reply_do_not_keep_the_lock_held() {
+    let replies = std::iter::once(BUSY).chain(std::iter::repeat_with(granted).take(100));
+    let (backend, manager) = MockBackend::default()
+        .acquires(replies.map(|reply| (ms(80), Ok(reply))))
+        .manager();
+    let (options, began) = (waiting(LONG), Instant::now());
+    let impatient = async |(start, patience)| {
+        sleep(ms(start)).await;
+        assert!(timeout(ms(patience), acquire(&manager, &options)).await.is_err());
+    };
+    let calls = (2..100).map(|number| (number * 20 + 5, 50)).chain([(0, 100)]);
+    futures_util::future::join_all(calls.map(impatient)).await;
+    assert_eq!(backend.released(began).first(), Some(&240));
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,9 +55,9 @@ pub(super) struct WaitQueue {
     /// writer, this would repeat, and the readers would get the lock one at a time.
     position_delay: Duration,
     pub(super) pace: GrantPace,
-    /// When a caller of this queue last began to release the exclusive lock. The server cannot pass
-    /// the lock to the acquire task before that.
-    pub(super) released_at: Option<BootInstant>,
+    /// When a caller of this queue last began to release the exclusive lock, and its
+    /// `HandOffBudget::release_confirmed`.
+    pub(super) last_release: Option<(BootInstant, CancellationToken)>,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
     holder: Option<Box<(StoredLock, BootInstant)>>,

@@ -14,8 +14,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
 
 use crate::acquire::attempt::Granted;
 use crate::acquire::first_request_limits::FirstRequestLimits;
@@ -161,9 +163,12 @@ impl HandOff for WaitQueues {
         let is_handed_off = budget.is_some_and(|budget| self.try_hand_off(lease, budget, active_leases));
         if !is_handed_off {
             // Lets the callers that have arrived since the task's last poll use its next grant.
-            if budget.is_some() && lease.claim.value.mode == LockMode::Exclusive {
+            if let Some(budget) = budget.filter(|_| lease.claim.value.mode == LockMode::Exclusive) {
                 let name = queue_name(&lease.claim.keys, LockMode::Exclusive);
-                self.with(&name, |queue| queue.released_at = Some(lease.clock.now()));
+                self.with(&name, |queue| {
+                    let confirmed = budget.release_confirmed.get_or_init(CancellationToken::new);
+                    queue.last_release = Some((lease.clock.now(), confirmed.clone()));
+                });
             }
             if lease.options.hold_at_least.is_none() {
                 self.turns
@@ -212,6 +217,7 @@ impl WaitQueues {
             hand_offs: Some(Box::new(HandOffBudget {
                 left: budget.left - 1,
                 position_released,
+                release_confirmed: OnceLock::new(),
                 ..*budget
             })),
         };
@@ -226,6 +232,7 @@ pub(crate) fn hand_off_budget(granted: &Granted, others: usize) -> HandOffBudget
         issued_after: granted.issued_after,
         until: granted.granted_at.plus(HAND_OFF_PERIOD),
         position_released: None,
+        release_confirmed: OnceLock::new(),
     }
 }
 

@@ -255,8 +255,11 @@ impl ReleaseRetries {
     /// reached the server yet. See [`is_released`](Self::is_released).
     pub(super) fn record_released(&self, token: Uuid) {
         let mut released = self.0.released_tokens.lock();
-        released.truncate(MAX_RELEASED_TOKENS - 1);
-        released.push_front(token);
+        // The locks of a multi-key claim are released one after the other, with the same token.
+        if released.front() != Some(&token) {
+            released.truncate(MAX_RELEASED_TOKENS - 1);
+            released.push_front(token);
+        }
     }
 
     /// Returns true if `holder` is a claim that this backend has recently released, or is still

@@ -85,6 +85,7 @@ pub(crate) fn start_with_result(
             Some(_) => Ok(false),
         };
         let outcome = if let Ok(true) = stored {
+            confirm(&lease);
             ReleaseOutcome::Released
         } else {
             let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
@@ -174,6 +175,9 @@ fn after_release(lease: &LeaseInner) -> AfterRelease {
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
+    if let Ok(Released::Done) = reply {
+        confirm(lease);
+    }
     let hand_offs = lease.hand_offs.as_ref().filter(|_| reply.is_ok());
     if let Some(released) = hand_offs.and_then(|budget| budget.position_released.as_ref()) {
         // `position_released` is set if this lease was handed off to the last waiter of this
@@ -200,6 +204,17 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
         explain_loss(lease, background);
     }
     ReleaseOutcome::Lost(lost.unwrap_or(found))
+}
+
+/// Tells the waiters of this process that the lease held the lock until its release.
+fn confirm(lease: &LeaseInner) {
+    if let Some(confirmed) = lease
+        .hand_offs
+        .as_ref()
+        .and_then(|budget| budget.release_confirmed.get())
+    {
+        confirmed.cancel();
+    }
 }
 
 /// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply

@@ -122,6 +122,47 @@ async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after
     assert!(call.await.unwrap().unwrap().is_some());
 }
 
+/// The last server's vote comes after the majority's, and must stand in for the one that hangs.
+#[tokio::test]
+async fn on_redlock_a_late_vote_confirms_the_token_of_a_multi_key_call() {
+    let group = RedlockGroup::start(3);
+    let (one, proxies) = behind_proxies(&group, "one").await;
+    set_counters_ahead(&group);
+    proxies[2].freeze();
+    freeze_before_the(3, "first", &proxies[..2]);
+    let call = turn(one.lock_all(["first", "second"]));
+    until_frozen(&proxies).await;
+    let counter = group.members[1].get("lock:distributed-lock:fence").unwrap();
+    let token: u64 = counter.parse().unwrap();
+    // The last server replies first, so that the call never waits for it after a majority has.
+    proxies[2].thaw();
+    eventually("the last server has voted", LATE, async || {
+        group.members[2].exists(&full("second"))
+    })
+    .await;
+    proxies[1].thaw();
+    assert_eq!(call.await.unwrap().get(), token, "the first attempt succeeds");
+}
+
+#[tokio::test]
+async fn on_redlock_a_retry_does_not_conflict_with_the_locks_of_its_own_failed_attempt() {
+    let group = RedlockGroup::start(3);
+    let (one, proxies) = behind_proxies(&group, "one").await;
+    freeze_before_the(2, "0:first", &proxies);
+    let call = |number| one.lock_all(["first", "second"].map(|key| format!("{number}:{key}")));
+    let calls: Vec<_> = (0..100).map(|number| spawn(call(number).try_acquire())).collect();
+    until_frozen(&proxies).await;
+    for member in &group.members {
+        let firsts = member.keys().into_iter().filter(|key| key.ends_with(":first"));
+        let delete: Vec<_> = ["DEL".to_owned()].into_iter().chain(firsts).collect();
+        member.cli(&delete.iter().map(String::as_str).collect::<Vec<_>>());
+    }
+    proxies.iter().for_each(Proxy::thaw);
+    for call in calls {
+        assert!(call.await.unwrap().unwrap().is_some());
+    }
+}
+
 #[tokio::test]
 async fn in_a_cluster_a_lost_key_is_not_held_with_the_token_of_another_slot() {
     let mut cluster = ClusterGroup::start();

@@ -124,6 +124,12 @@ impl Acquisition<'_, '_> {
                 // can a new request correct the label, which happens below.
                 return Break(());
             }
+            let is_stale = !waiter.may_use_grant(granted.issued_after);
+            if is_stale && std::mem::replace(&mut self.had_stale_grant, true) {
+                // Callers give up faster than the server replies. Release the lock, because asking
+                // again for each new caller would keep it from other processes forever.
+                return Break(());
+            }
             // Request the lock again if the grant does not suit this waiter:
             //
             // - It has the wrong label.
@@ -132,7 +138,7 @@ impl Acquisition<'_, '_> {
             //   the holder relies on the old deadline.
             // - It came `ByMessage`, so it has only a short ttl, and this waiter never renews.
             if has_wrong_label
-                || !waiter.may_use_grant(granted.issued_after)
+                || is_stale
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {

@@ -79,17 +79,26 @@ impl QuorumServers {
             is_granted: false,
         };
         self.restart_guard.record_ttl(ttl);
-        let vote_timeout = vote_timeout(ttl).min(timeout);
+        let vote_timeout = (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1).min(timeout);
         let proposal = self.proposals.next();
         let request = Arc::new(vote_script(claim, ttl, proposal));
+        let counters = pending_claim.reset_counters();
         let mut votes = FanOut::new(self, &background, |server| {
             let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
-            request_vote(pending_claim, server, self.members[server].clone(), request, timeout)
-                .map(move |vote| (server, vote))
+            let counters = Arc::clone(&counters);
+            let vote = request_vote(pending_claim, server, self.members[server].clone(), request, timeout);
+            vote.inspect(move |vote| {
+                let counter = match vote {
+                    Ok(Vote::Counted { .. }) => proposal - 1,
+                    Ok(Vote::Ahead { counter, .. }) => *counter,
+                    Ok(Vote::Busy { .. }) | Err(_) => return,
+                };
+                counters[server].get_or_init(|| counter);
+            })
         });
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
         // Once a majority has replied, wait for the other servers only until `limit`.
-        let (mut replies, mut limit, mut voters) = (0, None, Vec::new());
+        let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
                 None => Ok(votes.next().await),
@@ -98,15 +107,8 @@ impl QuorumServers {
             match vote {
                 // This manager has already released the claim in `holder`, but the release has not
                 // reached this server yet. So do not count the vote as a conflict.
-                Ok(Some((_, Ok(Vote::Busy { holder, .. })))) if self.releases.is_released(&holder) => {
-                    count.released += 1
-                }
-                Ok(Some((server, vote))) => {
-                    if matches!(vote, Ok(Vote::Counted { .. } | Vote::Ahead { .. })) {
-                        voters.push(server);
-                    }
-                    count.add(vote);
-                }
+                Ok(Some(Ok(Vote::Busy { holder, .. }))) if self.releases.is_released(&holder) => count.released += 1,
+                Ok(Some(vote)) => count.add(vote),
                 Ok(None) => break count.final_result(),
                 Err(_) => count.add(Err(late_vote())),
             }
@@ -120,12 +122,13 @@ impl QuorumServers {
                 break result;
             }
         };
+        // Lets the remaining votes finish in the background, because they can confirm the token.
+        drop(votes);
         let fence = match result {
             VoteResult::Granted(grants) => {
                 let elapsed = || clock.now().since(started_at);
                 let is_in_time = elapsed() <= vote_timeout;
                 self.observe_votes(&grants);
-                pending_claim.set_voters(voters);
                 // Use `proposal` only if the vote was in time. After a slow vote, the lock may have
                 // expired on some servers, so call `raise_fence`, which fails unless the claim
                 // still holds the lock on a majority.
@@ -134,7 +137,7 @@ impl QuorumServers {
                 } else {
                     let fence = above(Fence::from(grants.highest_fence));
                     let time_left = timeout.saturating_sub(elapsed());
-                    self.raise_fence(claim, fence, ttl, time_left).await?;
+                    self.raise_fence(claim, fence, time_left).await?;
                     fence
                 }
             }
@@ -158,13 +161,7 @@ impl QuorumServers {
 
     /// Stores `fence` as the fencing token counter on each server where the claim holds the lock.
     /// Fails unless a majority confirms it; see "Fencing tokens" in the module's documentation.
-    pub(super) async fn raise_fence(
-        &self,
-        claim: &Claim,
-        fence: Fence,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> BackendResult<()> {
+    pub(super) async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         let background = self.background()?;
         let pending_claim = self.pending_claim(claim).ok_or_else(lock_lost)?;
         self.proposals.observe_fence(fence.get());
@@ -172,37 +169,38 @@ impl QuorumServers {
         let raise =
             async |(server, member): (usize, &RedisBackend)| (server, member.raise_fence(request, timeout).await);
         let mut replies: FuturesUnordered<_> = self.members.iter().enumerate().map(raise).collect();
-        let (mut missing, mut failures) = (self.quorum(), Vec::new());
-        // Once a majority has replied, wait for the other servers only until `limit`. If a voter
-        // hangs, a new claim gets its majority from the others.
+        let (mut raised, mut reached, mut failures) = (0, Vec::new(), Vec::new());
+        // Once a majority has replied, wait for the other servers only until `limit`. If one of
+        // them hangs, a new claim gets its majority without it.
         let mut limit = None;
-        while missing > 0 {
+        loop {
             let reply = match limit {
                 None => Ok(replies.next().await),
                 Some(limit) => background.timeout_at(limit, replies.next()).await,
             };
+            let is_over = !matches!(reply, Ok(Some(_)));
             match reply {
-                Ok(Some((_, Ok(Raise::Raised)))) => missing -= 1,
-                Ok(Some((server, Ok(Raise::Reached)))) => missing -= usize::from(pending_claim.is_voter(server)),
+                Ok(Some((_, Ok(Raise::Raised)))) => raised += 1,
+                Ok(Some((server, Ok(Raise::Reached)))) => reached.push(server),
                 Ok(Some((_, Ok(Raise::NotHeld)))) => failures.push(lock_lost()),
                 Ok(Some((_, Err(failure)))) => failures.push(failure),
-                Ok(None) => return Err(no_majority(failures, "stored the fencing token")),
-                Err(_) => {
-                    failures.push(late_vote());
-                    return Err(no_majority(failures, "stored the fencing token"));
-                }
+                Ok(None) => {}
+                Err(_) => failures.push(late_vote()),
+            }
+            // Count again each time, because another task records the late votes.
+            let voted_below = |server: &&usize| pending_claim.voted_below(**server, fence);
+            if raised + reached.iter().filter(voted_below).count() >= self.quorum() {
+                return Ok(());
+            }
+            if is_over {
+                return Err(no_majority(failures, "stored the fencing token"));
             }
             if self.members.len() - replies.len() == self.quorum() {
-                let grace = background.latency.at_least(vote_timeout(ttl));
+                let grace = background.latency.at_least(VOTE_TIMEOUT.0);
                 limit = Some(background.clock.now().plus(grace));
             }
         }
-        Ok(())
     }
-}
-
-fn vote_timeout(ttl: Duration) -> Duration {
-    (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
 }
 
 fn above(fence: Fence) -> Fence {

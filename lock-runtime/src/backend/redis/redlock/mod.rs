@@ -19,8 +19,8 @@
 //! this *one request*. Otherwise the claim chooses a token above all counters in the replies, and
 //! sends a *second request* (`raise_fence`). Each server on which the claim still holds the lock
 //! raises its counter to that token. A majority must *confirm* it. A server confirms if its counter
-//! was below the token at some time while the claim held the lock there: at its vote, if the claim
-//! saw that vote, or else at the second request.
+//! was below the token at some time while the claim held the lock there: at its vote, or at the
+//! second request.
 //!
 //! A multi-key claim uses the largest token of its locks, and sends the second request for the
 //! others.
@@ -208,10 +208,10 @@ impl Backend for RedlockBackend {
         &'a self,
         claim: &'a Claim,
         fence: Fence,
-        ttl: Duration,
+        _ttl: Duration,
         timeout: Duration,
     ) -> BackendFuture<'a, ()> {
-        Box::pin(self.0.raise_fence(claim, fence, ttl, timeout))
+        Box::pin(self.0.raise_fence(claim, fence, timeout))
     }
 
     fn renew<'a>(

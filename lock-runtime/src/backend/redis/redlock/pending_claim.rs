@@ -1,8 +1,15 @@
 //! Tracks a claim's vote request to each server, so that the claim's release does not overtake the
 //! request.
 
+use std::sync::{Arc, OnceLock};
+
 use crate::backend::redis::client::connection::Connection;
+use crate::fence::Fence;
 use crate::mutex::Mutex;
+
+/// For each server that has granted the lock, an upper bound of its fencing token counter just
+/// before that.
+pub(super) type CountersAtVote = [OnceLock<u64>];
 
 pub(super) struct PendingClaim(Mutex<Votes>);
 
@@ -11,8 +18,7 @@ struct Votes {
     requests: Vec<VoteRequest>,
     /// Once set, no more vote requests may be sent.
     is_released: bool,
-    /// The servers whose votes granted the claim. Its fencing token is above their counters.
-    voters: Vec<usize>,
+    counters: Arc<CountersAtVote>,
 }
 
 #[derive(Clone)]
@@ -32,7 +38,7 @@ impl PendingClaim {
         Self(Mutex::new(Votes {
             requests: vec![VoteRequest::NotSent; servers],
             is_released: false,
-            voters: Vec::new(),
+            counters: Arc::from([]),
         }))
     }
 
@@ -54,12 +60,17 @@ impl PendingClaim {
         matches!(votes.requests[server], VoteRequest::NotSent)
     }
 
-    pub(super) fn set_voters(&self, voters: Vec<usize>) {
-        self.0.lock().voters = voters;
+    /// Starts a new record of counters, so that a late reply to an earlier acquire cannot change it.
+    pub(super) fn reset_counters(&self) -> Arc<CountersAtVote> {
+        let mut votes = self.0.lock();
+        votes.counters = votes.requests.iter().map(|_| OnceLock::new()).collect();
+        Arc::clone(&votes.counters)
     }
 
-    pub(super) fn is_voter(&self, server: usize) -> bool {
-        self.0.lock().voters.contains(&server)
+    /// Returns true if `server` has granted the lock while its counter was below `fence`.
+    pub(super) fn voted_below(&self, server: usize, fence: Fence) -> bool {
+        let counter = self.0.lock().counters.get(server).and_then(OnceLock::get).copied();
+        counter.is_some_and(|counter| counter < fence.get())
     }
 
     pub(super) fn vote(&self, server: usize) -> VoteRequest {
