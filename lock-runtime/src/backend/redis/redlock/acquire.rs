@@ -184,7 +184,8 @@ impl QuorumServers {
                 Ok(Some((server, Ok(Raise::Reached)))) => reached.push(server),
                 Ok(Some((_, Ok(Raise::NotHeld)))) => failures.push(lock_lost()),
                 Ok(Some((_, Err(failure)))) => failures.push(failure),
-                Ok(None) => {}
+                Ok(None) if reached.is_empty() => {}
+                Ok(None) => failures.push(token_reached()),
                 Err(_) => failures.push(late_vote()),
             }
             // Count again each time, because another task records the late votes.
@@ -215,6 +216,10 @@ fn lock_lost() -> BackendError {
     BackendError::unknown(
         "a Redlock server did not grant the lock to this caller, or has lost it since; retry the acquire",
     )
+}
+
+fn token_reached() -> BackendError {
+    BackendError::unknown("a Redlock server may have issued this fencing token to another caller; retry the acquire")
 }
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
