@@ -163,9 +163,11 @@ impl HandOff for WaitQueues {
         let is_handed_off = budget.is_some_and(|budget| self.try_hand_off(lease, budget, active_leases));
         if !is_handed_off {
             // Lets the callers that have arrived since the task's last poll use its next grant.
-            if let Some(budget) = budget.filter(|_| lease.claim.value.mode == LockMode::Exclusive) {
-                let name = queue_name(&lease.claim.keys, LockMode::Exclusive);
-                self.with(&name, |queue| {
+            if let Some(budget) = budget
+                && lease.context.capabilities.grants_by_notification
+                && lease.claim.is_plain()
+            {
+                self.with(lease.claim.name(), |queue| {
                     let confirmed = budget.release_confirmed.get_or_init(CancellationToken::new);
                     queue.last_release = Some((lease.clock.now(), confirmed.clone()));
                 });

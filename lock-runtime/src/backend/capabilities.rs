@@ -34,6 +34,8 @@ pub(crate) struct Capabilities {
     /// Just before it sends a release, the backend wakes the next waiter of this process. That
     /// waiter's acquire then reaches the server in the same batch as the release.
     pub(crate) acquires_with_release: bool,
+    /// A release can pass the lock to a waiter, which gets its fencing token in a notification.
+    pub(crate) grants_by_notification: bool,
     /// Overrides [`RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
     pub(crate) long_renewal_window: Option<Duration>,
     /// Retries failed releases in the background. A shutdown waits for these retries.

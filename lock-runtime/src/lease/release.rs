@@ -4,9 +4,11 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::task::unconstrained;
+use tokio_util::sync::CancellationToken;
 
-use crate::backend::{AfterRelease, BackendError, BackendFuture, Claim, Released};
+use crate::backend::{AfterRelease, BackendError, BackendFuture, Claim, Released, runtime_ended};
 use crate::background::join_all::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
@@ -55,13 +57,28 @@ pub(crate) fn start(
     lost: Option<LostReason>,
 ) -> PendingRelease {
     let token = lease.context.releases.token();
+    let is_awaited = lease.context.hand_off && release_confirmed(lease).is_some();
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let outcome = release(&lease, &owned, lost).await;
         drop(token);
         outcome
     };
-    PendingRelease::Running(RunToEnd::new(background, releases, release))
+    if !is_awaited {
+        return PendingRelease::Running(RunToEnd::new(background, releases, release));
+    }
+    // The acquire task waits for this reply before it starts the next hand-offs. Read it on that
+    // task's thread, which saves two thread switches.
+    let (sender, outcome) = oneshot::channel();
+    drop(RunToEnd::new(background, releases, async {
+        drop(sender.send(release.await))
+    }));
+    let outcome = async {
+        outcome
+            .await
+            .unwrap_or_else(|_| ReleaseOutcome::Failed(runtime_ended()))
+    };
+    PendingRelease::Running(RunToEnd::new(background, releases, outcome))
 }
 
 /// Like [`start`], but also caches the body's result. Returns `None` if there is no result to
@@ -85,7 +102,6 @@ pub(crate) fn start_with_result(
             Some(_) => Ok(false),
         };
         let outcome = if let Ok(true) = stored {
-            confirm(&lease);
             ReleaseOutcome::Released
         } else {
             let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
@@ -175,8 +191,8 @@ fn after_release(lease: &LeaseInner) -> AfterRelease {
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
-    if let Ok(Released::Done) = reply {
-        confirm(lease);
+    if let (Ok(Released::Done), Some(confirmed)) = (&reply, release_confirmed(lease)) {
+        confirmed.cancel();
     }
     let hand_offs = lease.hand_offs.as_ref().filter(|_| reply.is_ok());
     if let Some(released) = hand_offs.and_then(|budget| budget.position_released.as_ref()) {
@@ -206,15 +222,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     ReleaseOutcome::Lost(lost.unwrap_or(found))
 }
 
-/// Tells the waiters of this process that the lease held the lock until its release.
-fn confirm(lease: &LeaseInner) {
-    if let Some(confirmed) = lease
-        .hand_offs
-        .as_ref()
-        .and_then(|budget| budget.release_confirmed.get())
-    {
-        confirmed.cancel();
-    }
+fn release_confirmed(lease: &LeaseInner) -> Option<&CancellationToken> {
+    lease.hand_offs.as_ref()?.release_confirmed.get()
 }
 
 /// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply

@@ -224,6 +224,7 @@ impl Backend for MockBackend {
             #[cfg(feature = "once")]
             results: Some(self),
             has_shared_holders: true,
+            grants_by_notification: true,
             ..Capabilities::default()
         }
     }

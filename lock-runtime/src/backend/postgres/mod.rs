@@ -352,6 +352,7 @@ impl Backend for PostgresBackend {
             has_single_keys_only: false,
             max_keys: Some(MAX_KEYS),
             acquires_with_release: true,
+            grants_by_notification: false,
             long_renewal_window: Some(RENEWAL_WINDOW),
         }
     }

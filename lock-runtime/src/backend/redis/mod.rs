@@ -258,6 +258,7 @@ impl Backend for RedisBackend {
             schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
+            grants_by_notification: true,
             ..Capabilities::default()
         }
     }
