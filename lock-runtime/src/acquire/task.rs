@@ -574,13 +574,13 @@ impl<'a, 'b> Acquisition<'a, 'b> {
     }
 
     /// Returns when a caller of this process began to release the lock, if that was after `since`
-    /// and the server confirms that the caller still held it. The server cannot have passed the lock
-    /// to this task before then.
+    /// and the server confirms that the caller still held it. The server cannot have passed the
+    /// lock to this task before then.
     async fn confirmed_release(&mut self, since: BootInstant) -> Option<BootInstant> {
         let release = self.task.with_queue(|queue| queue.last_release.take());
         let (began, confirmed) = release.filter(|(began, _)| *began > since)?;
-        // If that release caused the grant, its reply is about to arrive. Wait no longer than another
-        // request for the lock would take.
+        // If that release caused the grant, its reply is about to arrive. Wait no longer than
+        // another request for the lock would take.
         let limit = self.task.now().plus(self.attempt.latency.min(CALLER_TIMEOUT));
         let background = self.task.acquirer.background();
         background

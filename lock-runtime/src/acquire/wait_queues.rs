@@ -192,9 +192,9 @@ impl WaitQueues {
             return false;
         }
         let (deadline, renewal) = lease.schedule_after_hand_off(now);
-        // The `long_hold` label is part of the lock's value, and shows operators the leader flag and
-        // `hold_at_least`. A hand-off does not rewrite the value, so the label must also be right
-        // for the new holder.
+        // The `long_hold` label is part of the lock's value, and shows operators the leader flag
+        // and `hold_at_least`. A hand-off does not rewrite the value, so the label must also be
+        // right for the new holder.
         let can_use = |waiter: &Waiter| {
             waiter.may_use_grant(budget.issued_after)
                 && LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold

@@ -383,8 +383,8 @@ pub(crate) struct HandOffBudget {
     /// The lease's release waits on this token, which is cancelled once this process has left the
     /// backend's wait queue. `Some` only after a hand-off to the last waiter in this process.
     pub(crate) position_released: Option<CancellationToken>,
-    /// Cancelled when the server confirms that the lease held the lock until its release. Set only if
-    /// other callers of this process wait for the lock.
+    /// Cancelled when the server confirms that the lease held the lock until its release. Set only
+    /// if other callers of this process wait for the lock.
     pub(crate) release_confirmed: OnceLock<CancellationToken>,
 }
 

@@ -60,7 +60,8 @@ impl PendingClaim {
         matches!(votes.requests[server], VoteRequest::NotSent)
     }
 
-    /// Starts a new record of counters, so that a late reply to an earlier acquire cannot change it.
+    /// Starts a new record of counters, so that a late reply to an earlier acquire cannot change
+    /// it.
     pub(super) fn reset_counters(&self) -> Arc<CountersAtVote> {
         let mut votes = self.0.lock();
         votes.counters = votes.requests.iter().map(|_| OnceLock::new()).collect();
