@@ -360,6 +360,21 @@ async fn a_call_never_gets_a_fencing_token_that_was_requested_before_it_started(
     }
 }
 
+/// Returns the fencing tokens of a call that starts now, and of one that starts after 300 ms. A
+/// notification grants the lock with token 100 after `delay`.
+async fn fences_around_a_grant(backend: &MockBackend, manager: &Arc<ManagerInner>, delay: Duration) -> (u64, u64) {
+    let grant = Notification::Granted {
+        fence: Fence::from(100),
+        request_number: 1,
+    };
+    *backend.notification.lock().unwrap() = Some((Instant::now() + delay, grant));
+    let fence_after = async |start| {
+        sleep(start).await;
+        acquire(manager, &waiting(LONG)).await.unwrap().inner().fence.get()
+    };
+    tokio::join!(fence_after(AT_ONCE), fence_after(ms(300)))
+}
+
 /// A notification does not say when the server issued its token, so that may be as early as the
 /// request that queued the claim.
 #[tokio::test(start_paused = true)]
@@ -369,16 +384,7 @@ async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older
     let (backend, manager) = MockBackend::default()
         .acquires([(AT_ONCE, Ok(BUSY)), queued, newer])
         .manager();
-    let grant = Notification::Granted {
-        fence: Fence::from(100),
-        request_number: 1,
-    };
-    *backend.notification.lock().unwrap() = Some((Instant::now() + ms(500), grant));
-    let fence_after = async |delay| {
-        sleep(delay).await;
-        acquire(&manager, &waiting(LONG)).await.unwrap().inner().fence.get()
-    };
-    assert_eq!(tokio::join!(fence_after(AT_ONCE), fence_after(ms(300))), (100, 200));
+    assert_eq!(fences_around_a_grant(&backend, &manager, ms(500)).await, (100, 200));
 }
 
 /// A holder that has lost the lock may release it long after the server has passed it on.
@@ -391,22 +397,13 @@ async fn only_a_confirmed_release_shows_that_a_notification_is_newer_than_a_call
             .releases([(ms(40), Ok(released))])
             .manager();
         let holder = acquire(&manager, &waiting(LONG)).await.unwrap();
-        let grant = Notification::Granted {
-            fence: Fence::from(100),
-            request_number: 1,
-        };
-        // The notification arrives just before the reply to the release.
-        *backend.notification.lock().unwrap() = Some((Instant::now() + ms(430), grant));
-        let fence_after = async |delay| {
-            sleep(delay).await;
-            acquire(&manager, &waiting(LONG)).await.unwrap().inner().fence.get()
-        };
         let release = async {
             sleep(ms(400)).await;
             drop(holder);
         };
-        let fences = tokio::join!(fence_after(AT_ONCE), fence_after(ms(300)), release);
-        assert_eq!(fences, (100, fence, ()));
+        // The notification arrives just before the reply to the release.
+        let (fences, ()) = tokio::join!(fences_around_a_grant(&backend, &manager, ms(430)), release);
+        assert_eq!(fences, (100, fence));
     }
 }
 

@@ -48,6 +48,14 @@ fn freeze_before_the(number: usize, key: &str, proxies: &[Proxy]) {
     }
 }
 
+/// The next acquire gets the votes of only two of the three servers, and then stops before the
+/// request of this `number` for `key`, which stores its fencing token.
+fn delay_last_vote(group: &RedlockGroup, proxies: &[Proxy], number: usize, key: &str) {
+    set_counters_ahead(group);
+    proxies[2].freeze();
+    freeze_before_the(number, key, &proxies[..2]);
+}
+
 async fn until_frozen(proxies: &[Proxy]) {
     eventually("the request is sent", LATE, async || {
         proxies.iter().all(Proxy::is_frozen)
@@ -93,9 +101,7 @@ async fn on_redlock_a_late_vote_does_not_confirm_a_token_that_its_server_has_iss
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
-    set_counters_ahead(&group);
-    proxies[2].freeze();
-    freeze_before_the(2, "job", &proxies[..2]);
+    delay_last_vote(&group, &proxies, 2, "job");
     let slow = turn(one.lock("job"));
     until_frozen(&proxies).await;
     lose("job", &group.members[..1]).await;
@@ -111,9 +117,7 @@ async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
-    set_counters_ahead(&group);
-    proxies[2].freeze();
-    freeze_before_the(2, "job", &proxies[..2]);
+    delay_last_vote(&group, &proxies, 2, "job");
     let call = spawn(async move { one.lock("job").try_acquire().await });
     until_frozen(&proxies).await;
     // Raises the counters, so that the last server cannot confirm the call's token.
@@ -127,9 +131,7 @@ async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after
 async fn on_redlock_a_late_vote_confirms_the_token_of_a_multi_key_call() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
-    set_counters_ahead(&group);
-    proxies[2].freeze();
-    freeze_before_the(3, "first", &proxies[..2]);
+    delay_last_vote(&group, &proxies, 3, "first");
     let call = turn(one.lock_all(["first", "second"]));
     until_frozen(&proxies).await;
     let counter = group.members[1].get("lock:distributed-lock:fence").unwrap();
