@@ -6,6 +6,7 @@ mod protocol;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
@@ -28,6 +29,17 @@ impl Measurement {
     pub(crate) fn p99_ms(&self) -> f64 {
         self.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e3)
     }
+
+    /// Combines two processes that ran at the same time. The p99 is that of the slower one.
+    fn merge((one, other): (Measurement, Measurement)) -> Measurement {
+        Measurement {
+            completed: one.completed + other.completed,
+            elapsed: one.elapsed.max(other.elapsed),
+            p99: one.p99.max(other.p99),
+            failed: one.failed + other.failed,
+            error: one.error.or(other.error),
+        }
+    }
 }
 
 /// The program with this library.
@@ -37,7 +49,8 @@ pub(crate) fn current() -> Result<PathBuf> {
 
 /// Builds the program with the library of [`BASELINE`], unless it is up to date.
 pub(crate) fn baseline(bench: &Bench) -> Result<PathBuf> {
-    let (folder, repository) = (bench.folder().join(BASELINE), repository()?);
+    // Absolute, because git and cargo run in other directories.
+    let (folder, repository) = (std::path::absolute(bench.folder().join(BASELINE))?, repository()?);
     let library = folder.join("library");
     if !library.join("Cargo.toml").exists() {
         bench
@@ -92,11 +105,24 @@ fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a plan. `ready` is called between the warm-up and the first step.
-pub(crate) fn measure(program: &Path, plan: &Plan, ready: impl FnOnce()) -> Result<Vec<Measurement>> {
-    let mut worker = Worker::start_program(&[program.into()], &serde_json::to_string(plan)?, false, LIMIT)?;
-    worker.ready()?;
+/// Returns an unused namespace, so that a plan does not see what earlier ones left on the server.
+pub(crate) fn new_namespace() -> String {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    format!("bench{:05}", NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+/// Runs a plan in several processes at once, and returns one measurement for each step. `ready` is
+/// called between the warm-up and the first step.
+pub(crate) fn measure(program: &Path, plan: &Plan, processes: u32, ready: impl FnOnce()) -> Result<Vec<Measurement>> {
+    let plan = serde_json::to_string(plan)?;
+    let start = |_| Worker::start_program(&[program.into()], &plan, false, LIMIT);
+    let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
+    workers.iter_mut().try_for_each(Worker::ready)?;
     ready();
-    worker.go(0)?;
-    worker.outcome()
+    workers.iter_mut().try_for_each(|worker| worker.go(0))?;
+    let mut outcomes = workers.into_iter().map(Worker::outcome::<Vec<Measurement>>);
+    let first = outcomes.next().context("a process")??;
+    outcomes.try_fold(first, |steps, others| {
+        Ok(steps.into_iter().zip(others?).map(Measurement::merge).collect())
+    })
 }

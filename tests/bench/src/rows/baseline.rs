@@ -21,6 +21,8 @@ struct Case {
     name: &'static str,
     what: &'static str,
     call: Call,
+    processes: u32,
+    /// In each process.
     tasks: u32,
     /// The least throughput, as a multiple of the baseline's.
     throughput: Option<f64>,
@@ -33,6 +35,7 @@ const fn case(name: &'static str, what: &'static str, call: Call, tasks: u32) ->
         name,
         what,
         call,
+        processes: 1,
         tasks,
         throughput: None,
         server_time: None,
@@ -60,14 +63,19 @@ const NO_WORSE: f64 = 0.95;
 const OWN_KEYS: Case = case("own-keys", "64 tasks with own keys", Call::OwnKey, 64);
 const ONE_TASK: Case = case("one-task", "one task", Call::OwnKey, 1).throughput(NO_WORSE);
 const ONE_KEY: Case = case("one-key", "64 tasks, one key", Call::OneKey, 64);
+const PROCESSES: Case = Case {
+    processes: 4,
+    ..case("processes", "4 processes of 16 tasks, one key", Call::OneKey, 16).throughput(NO_WORSE)
+};
 const WORKER: Case = case("worker", "worker, concurrency 128, 300 keys, 20 ms", Call::Job, 128).throughput(20.0);
-const REDIS: [Case; 7] = [
+const REDIS: [Case; 8] = [
     OWN_KEYS.throughput(1.7).server_time(0.7),
     case("shared", "64 tasks, `shared`", Call::Shared, 64).server_time(0.4),
     case("two-keys", "64 tasks, two keys each", Call::TwoKeys, 64).server_time(0.5),
     case("once", "64 tasks, `once`", Call::Once, 64).server_time(0.7),
     ONE_TASK,
     ONE_KEY.throughput(NO_WORSE),
+    PROCESSES,
     WORKER,
 ];
 const POSTGRES: [Case; 4] = [OWN_KEYS.throughput(NO_WORSE), ONE_TASK, ONE_KEY.throughput(3.0), WORKER];
@@ -147,12 +155,13 @@ fn measure(bench: &Bench, variant: &str, case: &Case, url: String, ready: impl F
     };
     let plan = Plan {
         url,
+        namespace: calls::new_namespace(),
         call: case.call,
         steps: vec![Step::Tasks(case.tasks)],
         // A job takes several round trips.
         time: bench.window() * if case.call == Call::Job { 3 } else { 1 },
     };
-    calls::measure(&program, &plan, ready)?.pop().context("a measurement")
+    calls::measure(&program, &plan, case.processes, ready)?.pop().context("a measurement")
 }
 
 fn figures(measurement: &Measurement) -> Measured {

@@ -70,12 +70,13 @@ fn sweep<T>(
             let (url, _server) = start(Some(rtt).filter(|rtt| !rtt.is_zero()))?;
             let plan = Plan {
                 url,
+                namespace: calls::new_namespace(),
                 call,
                 steps: rates.iter().chain(&rates[..1]).copied().map(Step::Rate).collect(),
                 time: Duration::from_secs(1),
             };
             bench.progress.say(&format!("{name}: {mode}"));
-            let steps = calls::measure(&calls::current()?, &plan, || ())?;
+            let steps = calls::measure(&calls::current()?, &plan, 1, || ())?;
             row.variant(mode)
                 .round(&figures(&steps).context("a step for each rate")?);
             let text = format!("{mode}: throughput under the highest load against the peak");

@@ -71,11 +71,9 @@ async fn main() -> Result<()> {
 
 async fn run() -> Result<()> {
     let plan: Plan = serde_json::from_str(&read_line()?).context("a plan")?;
-    // What an earlier process has left on the server is not seen.
-    let namespace = format!("bench{}", std::process::id());
     let locks = LockManager::builder()
         .url(&plan.url)
-        .namespace(namespace)
+        .namespace(plan.namespace)
         .connect()
         .await?;
     locks.install()?;

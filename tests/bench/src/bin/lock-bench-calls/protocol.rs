@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) url: String,
+    pub(crate) namespace: String,
     pub(crate) call: Call,
     pub(crate) steps: Vec<Step>,
     /// How long each step starts calls.
