@@ -73,6 +73,8 @@ pub(crate) struct Granted {
     pub(crate) sent: BootInstant,
     /// The server issued `fences` no earlier than this.
     pub(crate) issued_after: BootInstant,
+    /// True if the server reported that it passed the lock to another process first.
+    pub(crate) follows_other_process: bool,
     pub(crate) ttl: Duration,
     /// When the reply or the notification arrived.
     pub(crate) granted_at: BootInstant,
@@ -192,6 +194,7 @@ impl<'a> Attempt<'a> {
                     free_permits,
                     sent,
                     issued_after: sent,
+                    follows_other_process: false,
                     ttl: request.ttl,
                     granted_at: now,
                 };

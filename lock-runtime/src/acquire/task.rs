@@ -42,6 +42,9 @@ const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The task keeps its position in the server's wait queue only while it keeps polling. This is how
 /// late a poll may be before that position expires.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
+/// How long after its last request a claim that is next in line may put off its poll. If a lock
+/// changes hands this fast, the grant arrives first, and the poll would add half to its cost.
+const NEXT_POLL_DELAY: Duration = Duration::from_millis(10);
 
 /// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
 /// `changed` is notified when waiters join or leave.
@@ -201,6 +204,8 @@ struct TaskClaim<'a> {
     /// needs a different ttl. The claim holds the lock meanwhile, so its lock value must not
     /// change: Redis identifies the holder by that value.
     was_granted: bool,
+    /// True once the claim has received [`Notification::Next`].
+    was_next: bool,
     /// How long the next waiter waits for the release. `Some` once a waiter has the claim's lease.
     release_delay: Option<Duration>,
 }
@@ -219,8 +224,25 @@ impl<'a> TaskClaim<'a> {
             is_stored: false,
             position_ttl: Duration::ZERO,
             was_granted: false,
+            was_next: false,
             release_delay: None,
         }
+    }
+
+    /// Waits for a grant, or for a notification that calls for a poll now. One grant can serve
+    /// `calls_per_grant` waiters.
+    async fn notified(&mut self, task: &AcquireTask, calls_per_grant: usize) -> Notification {
+        let notification = self.subscription.notified().await;
+        self.was_next |= notification == Notification::Next;
+        // A poll also lets the callers that have arrived since the last one use the next grant.
+        if notification != Notification::Next
+            || task.with_queue(|queue| queue.has_newer_than(self.replied_at, calls_per_grant))
+        {
+            return notification;
+        }
+        let (background, limit) = (self.acquirer.background(), self.replied_at.plus(NEXT_POLL_DELAY));
+        let later = background.timeout_at(limit, self.subscription.notified()).await;
+        later.unwrap_or(notification)
     }
 
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
@@ -417,14 +439,18 @@ impl<'a, 'b> Acquisition<'a, 'b> {
         }
     }
 
+    /// Returns how many fencing tokens a request reserves: one for the grant, and one for each
+    /// later hand-off. Readers get no hand-offs, because they would overtake waiting writers.
+    fn fences_per_grant(&self) -> u64 {
+        let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
+        if hands_off { FENCES_PER_GRANT } else { 1 }
+    }
+
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // `hands_off` makes the request reserve extra fencing tokens, one for each later hand-off.
-        // Readers get no hand-offs, because they would overtake waiting writers.
-        let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
-            fences: if hands_off { FENCES_PER_GRANT } else { 1 },
+            fences: self.fences_per_grant(),
             calls,
             grant_ttl: self.claim.ttl.min(GRANT_TTL + latency * 4),
             position_ttl: check_delay + QUEUE_POSITION_GRACE + latency * 2,
@@ -544,9 +570,10 @@ impl<'a, 'b> Acquisition<'a, 'b> {
                 more_calls.notified().await;
                 clock.sleep_until(earliest).await;
             });
+        let calls_per_grant = self.fences_per_grant() as usize;
         tokio::select! {
             biased;
-            notification = self.claim.subscription.notified(), if listens => Some(notification),
+            notification = self.claim.notified(self.task, calls_per_grant), if listens => Some(notification),
             _ = self.task.wait_for_change(delay) => None,
             Some(()) = OptionFuture::from(more_calls) => None,
         }
@@ -568,6 +595,7 @@ impl<'a, 'b> Acquisition<'a, 'b> {
             free_permits: 0,
             sent,
             issued_after: sent,
+            follows_other_process: self.claim.was_next,
             ttl: request.grant_ttl,
             granted_at: now,
         })

@@ -375,6 +375,31 @@ async fn fences_around_a_grant(backend: &MockBackend, manager: &Arc<ManagerInner
     tokio::join!(fence_after(AT_ONCE), fence_after(ms(300)))
 }
 
+/// The poll tells the waiter when the new holder's lock expires, in case that holder is dead.
+#[tokio::test(start_paused = true)]
+async fn the_next_waiter_puts_off_its_poll_briefly_unless_a_newer_call_needs_it() {
+    for (notification, notified_at, calls, polled_at) in [
+        (Notification::Next, 2, 1, 10),
+        (Notification::Next, 2, 2, 0),
+        (Notification::Next, 40, 1, 40),
+        (Notification::Changed, 2, 1, 0),
+    ] {
+        let replies = [BUSY, Acquired::Queued(None), Acquired::Queued(None)];
+        let (backend, manager) = MockBackend::default()
+            .acquires(replies.map(|reply| (AT_ONCE, Ok(reply))))
+            .manager();
+        let began = Instant::now();
+        *backend.notification.lock().unwrap() = Some((began + ms(notified_at), notification));
+        let call_after = async |start| {
+            sleep(ms(start)).await;
+            assert!(timeout(ms(100), acquire(&manager, &waiting(LONG))).await.is_err());
+        };
+        futures_util::future::join_all((0..calls).map(call_after)).await;
+        let sent = backend.acquired(began);
+        assert_eq!(sent, [0, 0, polled_at], "{notification:?}, {calls} calls");
+    }
+}
+
 /// A notification does not say when the server issued its token, so that may be as early as the
 /// request that queued the claim.
 #[tokio::test(start_paused = true)]

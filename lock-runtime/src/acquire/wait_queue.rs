@@ -290,6 +290,14 @@ impl WaitQueue {
         Some((waiter, Some(released), self.wake_if(true)))
     }
 
+    /// Returns true if a grant for a request sent at `sent` would be too old for one of the
+    /// first `count` waiters.
+    pub(super) fn has_newer_than(&self, sent: BootInstant, count: usize) -> bool {
+        let issued_after = self.last_release.as_ref().map_or(sent, |(began, _)| sent.max(*began));
+        let waiter = self.waiters.iter().take(count).next_back();
+        waiter.is_some_and(|waiter| !waiter.may_use_grant(issued_after))
+    }
+
     pub(super) fn has_overdue(&self) -> bool {
         !self.overdue.is_empty()
     }

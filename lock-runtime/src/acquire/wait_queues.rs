@@ -232,6 +232,7 @@ pub(crate) fn hand_off_budget(granted: &Granted, others: usize) -> HandOffBudget
     HandOffBudget {
         left: (others as u64).min(granted.fences.count - 1),
         issued_after: granted.issued_after,
+        follows_other_process: granted.follows_other_process,
         until: granted.granted_at.plus(HAND_OFF_PERIOD),
         position_released: None,
         release_confirmed: OnceLock::new(),

@@ -71,6 +71,9 @@ impl Subscription for AnyOf {
 pub(crate) enum Notification {
     /// Something may have changed: the waiter should send another request.
     Changed,
+    /// The server granted the lock to another claim, and this claim is now first in the wait queue.
+    /// The waiter should send another request soon, to learn when the lock expires.
+    Next,
     /// The server granted the lock to the claim. The grant is valid for
     /// [`QueueRequest::grant_ttl`], counted from when the server made it. The lock may have been
     /// released again before this notification arrived.

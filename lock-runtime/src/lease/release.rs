@@ -57,7 +57,12 @@ pub(crate) fn start(
     lost: Option<LostReason>,
 ) -> PendingRelease {
     let token = lease.context.releases.token();
-    let is_awaited = lease.context.hand_off && release_confirmed(lease).is_some();
+    let is_awaited = lease.context.hand_off
+        && release_confirmed(lease).is_some()
+        && lease
+            .hand_offs
+            .as_ref()
+            .is_some_and(|budget| !budget.follows_other_process);
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let outcome = release(&lease, &owned, lost).await;
@@ -67,8 +72,9 @@ pub(crate) fn start(
     if !is_awaited {
         return PendingRelease::Running(RunToEnd::new(background, releases, release));
     }
-    // The acquire task waits for this reply before it starts the next hand-offs. Read it on that
-    // task's thread, which saves two thread switches.
+    // The release probably passes the lock to this process, whose acquire task then waits for this
+    // reply. Read it on that task's thread, which saves two thread switches. When another process
+    // is next, nobody waits for the reply, and the switch to that thread only delays the request.
     let (sender, outcome) = oneshot::channel();
     drop(RunToEnd::new(background, releases, async {
         drop(sender.send(release.await))

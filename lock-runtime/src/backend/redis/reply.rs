@@ -59,10 +59,11 @@ pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
 pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     let (fence, rest) = str::from_utf8(message).ok()?.split_once(' ')?;
     let (request_number, claim) = rest.split_once(' ')?;
-    let notification = match fence.parse().ok()? {
-        0 => Notification::Changed,
+    let notification = match fence {
+        "0" => Notification::Changed,
+        "next" => Notification::Next,
         fence => Notification::Granted {
-            fence: Fence::from(fence),
+            fence: Fence::from(fence.parse::<u64>().ok()?),
             request_number: request_number.parse().ok()?,
         },
     };

@@ -67,8 +67,8 @@ struct Inbox {
 impl Inbox {
     fn put(&self, new: Notification) {
         let mut notification = self.notification.lock();
-        // `Changed` must not overwrite an unread grant.
-        if new != Notification::Changed || notification.is_none() {
+        // Keep the more urgent one: a grant before `Changed`, and that before `Next`.
+        if matches!(new, Notification::Granted { .. }) || matches!(*notification, None | Some(Notification::Next)) {
             *notification = Some(new);
         }
         drop(notification);

@@ -378,6 +378,9 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// The server issued those fencing tokens no earlier than this.
     pub(crate) issued_after: BootInstant,
+    /// True if another process held the lock just before this grant. The release will then probably
+    /// pass the lock to another process, too.
+    pub(crate) follows_other_process: bool,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
     /// The lease's release waits on this token, which is cancelled once this process has left the

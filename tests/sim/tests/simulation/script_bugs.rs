@@ -65,7 +65,7 @@ fn a_release_without_the_token_check_fails_a_seed() {
 fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
     assert_found(
         // The earlier seeds do not find this bug, and take a minute.
-        |plan| plan.seed >= 73 && redlock(plan),
+        |plan| plan.seed >= 139 && redlock(plan),
         "if not is_held_by(held, value) then",
         "if not held or stay_ms == '0' and held ~= value then",
         "the hold of another claim",
@@ -107,7 +107,12 @@ fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
 fn an_acquire_that_ignores_the_holder_fails_a_seed() {
     assert_found(one_server, "value, 'NX', 'PX'", "value, 'PX'", ENDED);
     assert_found(redlock, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
-    assert_found(one_server, "if not (held or gap_ms) or", "if true or", ENDED);
+    assert_found(
+        one_server,
+        "gap_ms = redis.pcall('GET', lock.name), nil",
+        "gap_ms = false, nil",
+        ENDED,
+    );
     assert_found(
         sharing_from::<12>,
         "not lock.held or queues.is_compatible(mode, mode_of(lock.held))",

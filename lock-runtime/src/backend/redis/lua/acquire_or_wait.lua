@@ -14,16 +14,16 @@ if type(held) == 'table' then
   return held
 end
 waiter.since = now - waited_ms
--- Fast path: another claim holds the lock, and this claim is the first waiter. LINDEX returns false
--- for an empty wait queue, and an error if this Redis user may not read it.
-if held and not string.find(held, string.match(value, '^%S*'), 1, true)
-  and redis.pcall('LINDEX', lock.queue, '0') == false
-then
-  local entry = format_position(waiter, value, waiter.since, now)
-  local joined = redis.pcall('RPUSH', lock.queue, entry)
-  if type(joined) == 'number' then
-    keep_entry(lock, entry, 2 * waiter.valid_ms)
-  end
+
+-- Returns true for the entry of a shared or semaphore claim that started waiting later than this
+-- claim. Such an entry has 0 `fences`, which is checked first because parsing is slow.
+local function is_behind(text)
+  local position = string.find(text, '^%d+ %d+ 0 ') and parse_position(text, now)
+  return position and position.since > waiter.since and mode_of(position.value)
+end
+
+if held and token_of(held) ~= token_of(value) then
+  join_queue(lock, waiter, value, now, is_behind)
   mark(lock.name, held)
   return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}
 end
@@ -58,17 +58,8 @@ if not (held or gap_ms) or queues.is_own(held) then
   end
   return fence
 end
--- Join the wait queue before the first entry for which the callback is true, or else at the end.
--- The callback is true for a shared or semaphore claim that started waiting later than this claim.
--- `mode_of` is nil for an exclusive claim, so an exclusive entry never matches.
-queues.join(lock, waiter, function(text)
-  local position = queues.parse(text)
-  return position.since > waiter.since and mode_of(position.value)
-end)
+join_queue(lock, waiter, value, now, is_behind)
 if gap_ms then
   return {0, gap_ms, ''}
-end
-if not is_free then
-  mark(lock.name, held)
 end
 return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}

@@ -68,6 +68,15 @@ local function join_readers(keys, value, ttl_ms, fences, now)
   end
 end
 
+-- Fast path: refuses an exclusive claim that does not wait, because another claim holds its one
+-- lock. Returns nil if that does not apply.
+local function refuse_if_held(keys, value, now)
+  local held = redis.pcall('GET', keys[1])
+  if type(held) == 'string' and not is_reserved(held) and token_of(held) ~= token_of(value) then
+    return {0, redis.call('PTTL', keys[1]), oldest_holder(held, keys[4], now)}
+  end
+end
+
 local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
@@ -106,7 +115,7 @@ local function take_or_wait(keys, args, mode, now)
   -- this function returns false.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
-    if held and not (type(held) == 'string' and queues.is_reserved(held)) then
+    if held and not (type(held) == 'string' and is_reserved(held)) then
       return held
     end
     for _ = 1, 1000 do
@@ -159,7 +168,7 @@ local function take_or_wait(keys, args, mode, now)
 
   local function refuse(index, ahead, behind)
     local lock, left = locks[index], ahead and ahead.valid_until - now
-    local holder = ahead and (queues.is_gap(ahead) and '' or ahead.value)
+    local holder = ahead and (is_gap(ahead) and '' or ahead.value)
     if lock.held then
       local ends, can_share =
         redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
@@ -172,7 +181,7 @@ local function take_or_wait(keys, args, mode, now)
     end
     if waiter then
       waiter.since = since
-      queues.join(lock, waiter, function(text) return text == behind end)
+      join_queue(lock, waiter, value, now, function(text) return text == behind end)
       mark(lock.name, lock.held or '')
     end
     for i = 1, is_repeated and #locks or 0 do
@@ -254,6 +263,7 @@ local function acquire(keys, args)
   -- would then get a smaller token than this claim.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
+    or not mode and #keys == 4 and not args[5] and refuse_if_held(keys, value, time)
     or take_or_wait(keys, args, mode, time)
 end
 

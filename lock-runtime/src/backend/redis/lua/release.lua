@@ -34,16 +34,10 @@ if is_held_by(held, value) and stay_ms == '0' then
   -- Fast path: the first entry belongs to another claim, and needs no special case of `grant_next`.
   local position = parse_position(first, now)
   if position.is_valid and position.fences ~= '0'
-    and not string.find(first, string.match(value, '^%S*'), 1, true)
+    and not string.find(first, token_of(value), 1, true)
     and type(redis.pcall('LPOP', queue)) == 'string'
   then
-    if not grant(lock, position) then
-      return delete()
-    end
-    if redis.pcall('LINDEX', queue, '0') then
-      wait_queues(value, now).notify_first(lock)
-    end
-    return 1
+    return grant(lock, position, now) and 1 or delete()
   end
 end
 return wait_queues(value, server_ms()).release(lock, held, tonumber(stay_ms), channel)

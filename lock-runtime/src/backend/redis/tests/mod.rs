@@ -106,7 +106,8 @@ impl Process {
     }
 
     fn holds(&self, server: &Server) -> bool {
-        holder(server).is_some_and(|value| value == self.claim.value.text())
+        holder(server)
+            .is_some_and(|value| super::reply::without_mark(value.as_bytes()) == self.claim.value.text().as_bytes())
     }
 }
 

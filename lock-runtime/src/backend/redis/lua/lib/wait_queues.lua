@@ -11,14 +11,30 @@
 -- - how many calls are waiting in its process
 -- - the waiter's channel, last request number, and lock value
 --
--- A message to a waiter contains the first fencing token of a grant (0 means "send another
--- acquire"), the request number and the value.
+-- A message to a waiter contains one of these, followed by the request number and the value:
+-- - the first fencing token of a grant
+-- - 0, which means "send another acquire"
+-- - `next`, which means "the lock has a new holder, and you are the first waiter"
 --
 -- A list is used because a sorted set plus a hash makes a release 20% slower (measured). Searching
 -- the list takes only 0.2 us per waiting process.
 --
 -- A wait queue counts as empty if the Redis user lacks permission for its key, or if another
 -- program stores something else there.
+
+-- The suffix of a lock's value while the lock is reserved: it has no holder, and a waiter has been
+-- told to acquire it.
+local RESERVED = '\t-next'
+
+local function is_reserved(held)
+  return string.sub(held, -#RESERVED) == RESERVED
+end
+
+-- Returns the owner token, which is the first word of a claim's value. Compare claims by this word
+-- only, because the rest of the value can change between the requests of one claim.
+local function token_of(value)
+  return string.match(value, '^%S*')
+end
 
 local function format_position(waiter, value, since, now)
   return table.concat({
@@ -39,32 +55,95 @@ local function parse_position(text, now)
   }
 end
 
--- Sets the ttl of a wait queue that `entry` has joined. If the user lacks that permission, removes
--- the entry again, because the queue would never expire. The waiter then polls.
-local function keep_entry(lock, entry, ms)
-  if type(redis.pcall('PEXPIRE', lock.queue, ms)) == 'table' then
-    redis.pcall('LREM', lock.queue, '1', entry)
+-- Returns true for a placeholder entry, which `open_gap_if_due` adds with a `keep_ms` of 0. It
+-- stands for no waiter. It keeps the lock free for a moment, so that other lock libraries, which
+-- only poll, can get it.
+local function is_gap(position)
+  return position.keep_ms == '0'
+end
+
+-- Returns the index in `texts` of the entry with this owner token, and the parsed entry.
+local function find_position(texts, token, now)
+  for i = 1, #texts do
+    -- Search for the token first, because parsing every entry is slow.
+    local position = string.find(texts[i], token, 1, true) and parse_position(texts[i], now)
+    if position and position.value and token_of(position.value) == token then
+      return i, position
+    end
   end
 end
 
-local function notify(position, fence)
-  redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
+-- Adds the claim `value` to the wait queue, or updates its entry. A new entry is inserted before
+-- the first entry for which `is_behind` returns true.
+local function join_queue(lock, waiter, value, now, is_behind)
+  local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
+  local own, position = find_position(texts, token_of(value), now)
+  local since = own and math.min(waiter.since, position.since) or waiter.since
+  local text, behind, joined = format_position(waiter, value, since, now), nil, nil
+  for i = 1, own and 0 or #texts do
+    behind = behind or is_behind(texts[i]) and texts[i]
+  end
+  if own then
+    joined = redis.pcall('LSET', lock.queue, own - 1, text)
+  elseif behind then
+    joined = redis.pcall('LINSERT', lock.queue, 'BEFORE', behind, text)
+  end
+  -- Append the entry if it belongs at the end, or if the user lacks permission for LINSERT.
+  if not own and type(joined) ~= 'number' then
+    joined = redis.pcall('RPUSH', lock.queue, text)
+  end
+  if type(joined) == 'table' and joined.err then
+    return
+  end
+  -- The wait queue must outlive the entry. Double the time, so that later calls need not write. A
+  -- length of 1 means that RPUSH has created the queue.
+  if (joined == 1 or redis.call('PTTL', lock.queue) < tonumber(waiter.valid_ms))
+    and type(redis.pcall('PEXPIRE', lock.queue, 2 * waiter.valid_ms)) == 'table'
+  then
+    -- The user lacks permission for PEXPIRE, so the queue would never expire. Poll instead.
+    redis.pcall('LREM', lock.queue, '1', text)
+  end
 end
 
--- Grants the lock to a waiter whose entry has been removed. If the server rejects that, tells the
--- waiter to send another acquire, and returns false.
-local function grant(lock, position)
+local function notify(position, word)
+  redis.pcall('PUBLISH', position.channel, (word or '0') .. ' ' .. position.ending)
+end
+
+-- Notifies the first waiter, because the time at which it can get the lock has changed. `text` is
+-- the first entry of the wait queue, if the caller has already read it.
+local function notify_first(lock, now, word, text)
+  text = text or redis.pcall('LINDEX', lock.queue, '0')
+  local position = type(text) == 'string' and parse_position(text, now)
+  if position and is_gap(position) then
+    text = redis.pcall('LINDEX', lock.queue, '1')
+    position = type(text) == 'string' and parse_position(text, now)
+  end
+  if position and position.is_valid and not is_gap(position) then
+    notify(position, word)
+  end
+end
+
+-- Grants the lock to a waiter whose entry has been removed, and notifies the next waiter. If the
+-- server rejects the grant, tells the waiter to send another acquire, and returns false.
+local function grant(lock, position, now)
   local fence = draw_fences(lock.stream, position.fences)
-  local set = fence and redis.pcall('SET', lock.name, position.value, 'PX', position.keep_ms)
+  local next = redis.pcall('LINDEX', lock.queue, '0')
+  local value = next and position.value .. MARK or position.value
+  local set = fence and redis.pcall('SET', lock.name, value, 'PX', position.keep_ms)
   local is_granted = set and not set.err
   notify(position, is_granted and fence)
+  if is_granted and next then
+    notify_first(lock, now, 'next', next)
+  end
   return is_granted
 end
 
 -- Appends MARK to the lock's value (`held`), so that the holder's release checks the wait queue.
 -- Does nothing unless the holder is an exclusive claim from this library.
 local function mark(name, held)
-  if not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
+  if string.sub(held, -#MARK) == MARK
+    or not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$')
+  then
     return
   end
   if redis.pcall('SET', name, held .. MARK, 'KEEPTTL').err then
@@ -83,24 +162,15 @@ local function wait_queues(value, now)
   local queues = {}
   -- One call skips at most this many expired entries, because the script blocks the server.
   local MAX_SKIPPED = 1000
-  -- The suffix of a lock's value while the lock is reserved: it has no holder, and a waiter has
-  -- been told to acquire it.
-  local RESERVED = '\t-next'
   -- A waiter for which the lock is reserved may be dead. Its entry in the wait queue therefore
   -- expires at most this long after the reservation does, unless the waiter refreshes it.
   local NOTIFIED_MS = 1300
-  -- The owner token is the first word of `value`. `is_own` compares only this word, because the
-  -- rest of the value can change between the requests of one claim.
-  local token = string.match(value, '^%S*')
+  local token = token_of(value)
 
   local function is_own(other)
-    return type(other) == 'string' and string.match(other, '^%S*') == token
+    return type(other) == 'string' and token_of(other) == token
   end
   queues.is_own = is_own
-
-  function queues.is_reserved(held)
-    return string.sub(held, -#RESERVED) == RESERVED
-  end
 
   -- Returns true if claims with these modes can hold a lock together: both are 'shared', or both
   -- are semaphore permit counts. The mode of an exclusive claim is nil, which is compatible with
@@ -115,26 +185,9 @@ local function wait_queues(value, now)
   end
   queues.parse = parse
 
-  -- Returns true for a placeholder entry, which `open_gap_if_due` adds with a `keep_ms` of 0. It
-  -- stands for no waiter. It keeps the lock free for a moment, so that other lock libraries, which
-  -- only poll, can get it.
-  local function is_gap(position)
-    return position.keep_ms == '0'
-  end
-  queues.is_gap = is_gap
-
-  local function find_own(texts)
-    for i = 1, #texts do
-      -- Search for the token first, because parsing every entry is slow.
-      if string.find(texts[i], token, 1, true) and is_own(parse(texts[i]).value) then
-        return i
-      end
-    end
-  end
-
   function queues.own_position(lock)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
-    return texts[find_own(texts) or 0]
+    return texts[find_position(texts, token, now) or 0]
   end
 
   -- Removes the claim's entry. Returns true if it had one.
@@ -144,47 +197,6 @@ local function wait_queues(value, now)
       redis.pcall('LREM', lock.queue, '1', text)
     end
     return text ~= nil
-  end
-
-  -- Adds this claim to the wait queue, or updates its entry. A new entry is inserted before the
-  -- first entry for which `is_behind` returns true.
-  function queues.join(lock, waiter, is_behind)
-    local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
-    local own, since = find_own(texts), waiter.since
-    if own then
-      since = math.min(since, parse(texts[own]).since)
-    end
-    local text, behind, joined = format_position(waiter, value, since, now), nil, nil
-    for i = 1, own and 0 or #texts do
-      behind = behind or is_behind(texts[i]) and texts[i]
-    end
-    if own then
-      joined = redis.pcall('LSET', lock.queue, own - 1, text)
-    elseif behind then
-      joined = redis.pcall('LINSERT', lock.queue, 'BEFORE', behind, text)
-    end
-    -- Append the entry if it belongs at the end, or if the user lacks permission for LINSERT.
-    if not own and type(joined) ~= 'number' then
-      joined = redis.pcall('RPUSH', lock.queue, text)
-    end
-    -- The wait queue must outlive the entry. Double the time, so that later calls need not write.
-    if not (type(joined) == 'table' and joined.err)
-      and redis.call('PTTL', lock.queue) < tonumber(waiter.valid_ms)
-    then
-      keep_entry(lock, text, 2 * waiter.valid_ms)
-    end
-  end
-
-  -- Tells the first waiter to send another acquire, because the time at which it can get the lock
-  -- has changed.
-  function queues.notify_first(lock)
-    local texts = redis.pcall('LRANGE', lock.queue, '0', '1')
-    for i = 1, #texts do
-      local position = parse(texts[i])
-      if not is_gap(position) then
-        return position.is_valid and notify(position)
-      end
-    end
   end
 
   function queues.notify_all(lock)
@@ -257,11 +269,7 @@ local function wait_queues(value, now)
         queues.notify_sharing(lock, 0)
         return position.value
       elseif position.is_valid then
-        if not grant(lock, position) then
-          return nil
-        end
-        queues.notify_first(lock)
-        return position.value
+        return grant(lock, position, now) and position.value or nil
       end
     end
   end
@@ -279,7 +287,7 @@ local function wait_queues(value, now)
       redis.pcall('PUBLISH', channel, '')
     end
     if gap_ms then
-      queues.notify_first(lock)
+      notify_first(lock, now)
     end
   end
 
@@ -306,7 +314,7 @@ local function wait_queues(value, now)
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
       redis.call('PEXPIRE', lock.name, stay_ms)
-      queues.notify_first(lock)
+      notify_first(lock, now)
       redis.pcall('PUBLISH', channel, '')
       return 1
     end
@@ -354,7 +362,7 @@ local function wait_queues(value, now)
           -- (`own_end`) would have outlasted all others (`last_end`). Do not compare PTTLs instead:
           -- up to Redis 7.0, PTTL keeps decreasing while a script runs.
           if own_end and tonumber(last_end) < own_end then
-            queues.notify_first(lock)
+            notify_first(lock, now)
           end
           queues.notify_sharing(lock, redis.call('ZCARD', lock.holders), mode)
         end
@@ -363,7 +371,7 @@ local function wait_queues(value, now)
         end
         return own_end and 1 or 0
       end
-    elseif held and not queues.is_reserved(held) then
+    elseif held and not is_reserved(held) then
       if not is_own(held) then
         return 2
       end
