@@ -179,6 +179,9 @@ pub(crate) enum AfterRelease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Released {
     Done,
+    /// The claim no longer holds the lock. An earlier request whose reply was lost has probably
+    /// released it, but the lock may also have been lost before that.
+    Unconfirmed,
     /// Nobody held the lock, for example because it had expired.
     Missing,
     /// Another claim holds the lock, so it was not released.

@@ -142,8 +142,8 @@ impl ReleaseRetries {
         loop {
             let failure = match send(after.later(elapsed), longest.saturating_sub(elapsed)).await {
                 // An earlier request whose reply was lost may have released the lock. This reply
-                // would then wrongly report the lock as lost, so ignore it.
-                Ok(_) if maybe_released => return Ok(Released::Done),
+                // would then wrongly report the lock as lost.
+                Ok(Released::Missing | Released::Taken) if maybe_released => return Ok(Released::Unconfirmed),
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
@@ -401,9 +401,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_missing_lock_counts_as_released_after_a_lost_reply() {
+    async fn a_missing_lock_does_not_count_as_lost_after_a_lost_reply() {
         for found in [Released::Missing, Released::Taken] {
-            for (lost, expected) in [(Applied::Unknown, Released::Done), (Applied::No, found)] {
+            for (lost, expected) in [(Applied::Unknown, Released::Unconfirmed), (Applied::No, found)] {
                 let (_runtime, retries) = retries();
                 let (_, send) = server([(5, Err(lost)), (0, Ok(found))]);
                 let reply = retries.release(AfterRelease::Nothing, TTL, send).await;

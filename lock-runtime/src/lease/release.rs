@@ -210,7 +210,9 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
     let found = match reply {
-        Ok(Released::Done) => return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost),
+        Ok(Released::Done | Released::Unconfirmed) => {
+            return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost);
+        }
         Ok(Released::Missing) => LostReason::Missing,
         Ok(Released::Taken) => LostReason::Taken,
         Err(failure) => {
@@ -249,7 +251,7 @@ pub(crate) fn release_each<'a>(
         let mut worst = Released::Done;
         for reply in released {
             let reply = reply?;
-            if worst == Released::Done {
+            if matches!(worst, Released::Done | Released::Unconfirmed) {
                 worst = reply;
             }
         }

@@ -213,7 +213,7 @@ impl ReleaseCount {
 
     pub(super) fn add(&mut self, reply: BackendResult<Released>) {
         match reply {
-            Ok(Released::Done) => self.done += 1,
+            Ok(Released::Done | Released::Unconfirmed) => self.done += 1,
             Ok(Released::Missing) => self.missing += 1,
             Ok(Released::Taken) => self.taken += 1,
             Err(failure) => self.failures.push(failure),
