@@ -61,7 +61,12 @@ pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>, 
         let release = last_claim.take().and_then(|mut claim| claim.release());
         match step {
             NextStep::Waiter(waiter) => {
-                drop((release, awaited_release));
+                // The last claim may hold the lock without a caller. Wait for its release, or it
+                // could refuse the next request and fail a call with a false conflict.
+                if let Some(release) = release.filter(|_| waiter.options.mode != LockMode::Shared) {
+                    release.await;
+                }
+                drop(awaited_release);
                 last_claim = Some(Acquisition::new(&task, waiter, &mut ticket).run(release_delay).await);
             }
             NextStep::FirstTries => {

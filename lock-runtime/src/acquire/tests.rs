@@ -415,7 +415,11 @@ async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older
 /// A holder that has lost the lock may release it long after the server has passed it on.
 #[tokio::test(start_paused = true)]
 async fn only_a_confirmed_release_shows_that_a_notification_is_newer_than_a_call() {
-    for (released, fence) in [(Released::Done, 101), (Released::Missing, 200)] {
+    for (released, fence) in [
+        (Released::Done, 101),
+        (Released::Missing, 200),
+        (Released::Unconfirmed, 200),
+    ] {
         let (queued, newer) = (Acquired::Queued(None), Acquired::granted(Fences::one(Fence::from(200))));
         let (backend, manager) = MockBackend::default()
             .acquires([BUSY, granted(), BUSY, queued, newer].map(|reply| (ms(40), Ok(reply))))
@@ -430,6 +434,24 @@ async fn only_a_confirmed_release_shows_that_a_notification_is_newer_than_a_call
         let (fences, ()) = tokio::join!(fences_around_a_grant(&backend, &manager, ms(430)), release);
         assert_eq!(fences, (100, fence));
     }
+}
+
+/// Otherwise the abandoned claim could refuse that request, although no caller holds the lock.
+#[tokio::test(start_paused = true)]
+async fn a_grant_that_no_caller_can_use_is_released_before_the_next_request() {
+    let (backend, manager) = MockBackend::default()
+        .acquires([BUSY, granted(), granted()].map(|reply| (ms(40), Ok(reply))))
+        .releases([(ms(40), Ok(Released::Done))])
+        .manager();
+    let (options, began) = (waiting(LONG), Instant::now());
+    let other_label = async {
+        sleep(ms(50)).await;
+        acquire(&manager, &waiting(LONG).hold_at_least(ms(10))).await
+    };
+    let (cancelled, lease) = tokio::join!(timeout(ms(60), acquire(&manager, &options)), other_label);
+    assert!(cancelled.is_err() && lease.is_ok());
+    assert_eq!(backend.released(began), [80]);
+    assert_eq!(backend.acquired(began), [0, 40, 120]);
 }
 
 #[tokio::test(start_paused = true)]
