@@ -5,42 +5,42 @@ use std::time::Duration;
 
 use lock_examples::Replica;
 use lock_runtime::{LockError, distributed_lock};
+use tokio::sync::Barrier;
 use tokio::time::sleep;
 
 use crate::{Failure, check};
 
 const ORDER: u64 = 42;
-/// Long enough for the other replicas to find the lock held, even with a distant server.
-const PACKING: Duration = Duration::from_millis(200);
+const PACKING: Duration = Duration::from_millis(20);
 
 /// The number of bodies that are running. The lock ensures that it never exceeds one.
 static PACKING_NOW: AtomicU32 = AtomicU32::new(0);
 
-#[distributed_lock(key = "order:<order>", ttl = "5s", manager = replica.locks)]
-async fn ship_or_fail(replica: &Replica, order: u64) -> Result<(), LockError> {
-    pack(replica, order, PACKING).await;
+#[distributed_lock(key = "order:<order>", ttl = "30s", manager = replica.locks)]
+async fn ship_or_fail(replica: &Replica, order: u64, all_tried: &Barrier) -> Result<(), LockError> {
+    pack(replica, order, all_tried.wait()).await;
     Ok(())
 }
 
-#[distributed_lock(key = "order:<order>", ttl = "5s", on_conflict = "retry", wait = "10s", manager = replica.locks)]
+#[distributed_lock(key = "order:<order>", ttl = "30s", on_conflict = "retry", wait = "10s", manager = replica.locks)]
 async fn ship_in_turn(replica: &Replica, order: u64) -> Result<(), LockError> {
-    pack(replica, order, PACKING / 10).await;
+    pack(replica, order, sleep(PACKING)).await;
     Ok(())
 }
 
 /// Returns an `Option`, because a skipped call returns `None`.
-#[distributed_lock(key = "order:<order>", ttl = "5s", on_conflict = "skip", manager = replica.locks)]
-async fn ship_if_free(replica: &Replica, order: u64) -> Result<Option<&'static str>, LockError> {
-    pack(replica, order, PACKING).await;
+#[distributed_lock(key = "order:<order>", ttl = "30s", on_conflict = "skip", manager = replica.locks)]
+async fn ship_if_free(replica: &Replica, order: u64, all_tried: &Barrier) -> Result<Option<&'static str>, LockError> {
+    pack(replica, order, all_tried.wait()).await;
     Ok(Some("parcel"))
 }
 
-async fn pack(replica: &Replica, order: u64, time: Duration) {
+async fn pack(replica: &Replica, order: u64, work: impl Future) {
     let others = PACKING_NOW.fetch_add(1, Ordering::SeqCst);
     replica.says(format_args!(
         "has the lock, packs order {order} (others that pack it now: {others})"
     ));
-    sleep(time).await;
+    work.await;
     if PACKING_NOW.fetch_sub(1, Ordering::SeqCst) == 1 {
         replica.says("is done, releases the lock");
     }
@@ -49,11 +49,17 @@ async fn pack(replica: &Replica, order: u64, time: Duration) {
 /// `"fail"`, the default.
 pub(crate) async fn fail([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     println!("1. on_conflict = \"fail\": the second caller gets an error immediately.");
-    let calls = tokio::join!(
-        reported(a, ship_or_fail(a, ORDER)),
-        reported(b, ship_or_fail(b, ORDER)),
-        reported(c, ship_or_fail(c, ORDER)),
-    );
+    // The holder packs until the others have tried, however slow the server is.
+    let all_tried = Barrier::new(3);
+    let ship = async |replica: &Replica| {
+        let result = ship_or_fail(replica, ORDER, &all_tried).await;
+        if let Err(error) = &result {
+            replica.says(format_args!("gets an error: {error}"));
+            all_tried.wait().await;
+        }
+        result
+    };
+    let calls = tokio::join!(ship(a), ship(b), ship(c));
     let calls = [calls.0, calls.1, calls.2];
     check(
         calls.iter().filter(|call| call.is_ok()).count() == 1,
@@ -77,21 +83,16 @@ pub(crate) async fn retry([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
 
 pub(crate) async fn skip([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n3. on_conflict = \"skip\": who comes second does nothing, and that is fine.");
+    let all_tried = Barrier::new(3);
     let ship = async |replica: &Replica| {
-        let parcel = ship_if_free(replica, ORDER).await?;
+        let parcel = ship_if_free(replica, ORDER, &all_tried).await?;
         replica.says(format_args!("returned {parcel:?}"));
+        if parcel.is_none() {
+            all_tried.wait().await;
+        }
         Ok::<_, LockError>(parcel)
     };
     let parcels = tokio::try_join!(ship(a), ship(b), ship(c))?;
     let shipped = [parcels.0, parcels.1, parcels.2].iter().flatten().count();
     check(shipped == 1, "one replica shipped the order, the others skipped it")
-}
-
-/// Prints the call's error, if any, and returns its result unchanged.
-async fn reported<T>(replica: &Replica, call: impl Future<Output = Result<T, LockError>>) -> Result<T, LockError> {
-    let result = call.await;
-    if let Err(error) = &result {
-        replica.says(format_args!("gets an error: {error}"));
-    }
-    result
 }

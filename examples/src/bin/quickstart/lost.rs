@@ -14,7 +14,10 @@ const ORDER: u64 = 43;
 /// Much longer than the example runs, so the body never finishes.
 const CARRIER: Duration = Duration::from_secs(600);
 
-#[distributed_lock(key = "order:<order>", ttl = "1s", manager = replica.locks, compensate = put_back(replica, order, reason))]
+#[distributed_lock(
+    key = "order:<order>", ttl = "30s", renew = "300ms",
+    compensate = put_back(replica, order, reason), manager = replica.locks,
+)]
 async fn ship(replica: &Replica, order: u64, at_work: &Notify) -> Result<&'static str, LockError> {
     replica.says(format_args!(
         "has the lock, takes the goods of order {order} from the shelf, waits for the carrier"
@@ -32,8 +35,7 @@ async fn put_back(replica: &Replica, order: u64, reason: LostReason) -> Result<&
     Ok("put back")
 }
 
-/// The holder detects the loss at its next renewal, which here is at most a third of a second
-/// later.
+/// The holder detects the loss at its next renewal, which here is at most 300 ms later.
 pub(crate) async fn compensated([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n4. A lease is lost while the body runs: the body is stopped, `compensate` cleans up.");
     let at_work = Notify::new();
