@@ -74,7 +74,7 @@ async fn the_page_shows_waiters_counts_and_dead_letters_and_has_no_button() {
     let locks = web_1(&server).await;
     dead_letter(&locks, 7).await;
     let guard = locks.lock("<b>job</b>").acquire().await.unwrap();
-    let waiting = spawn(locks.lock("<b>job</b>").wait(SOON).acquire());
+    let waiting = spawn(locks.lock("<b>job</b>").wait_forever().acquire());
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
