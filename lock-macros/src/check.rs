@@ -250,7 +250,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
         "keys" => args.key_list.is_some(),
         "on_conflict" => args.policy() == Policy::Queue,
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
-        // `permits = 1` is the default (one holder), so it can be combined with any option.
+        // `permits = 1` admits one holder, so `once` and `"queue"` accept it.
         "permits" => args
             .permits
             .as_ref()

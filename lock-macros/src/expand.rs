@@ -558,7 +558,9 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         let (min, max) = (constant(min), constant(max));
         quote_spanned!(mixed_site()=> backoff(#min, #max))
     });
-    let permits = options.permits.as_ref().and_then(|permits| {
+    // `"queue"` allows `permits = 1`, but the jobs of a key must run one after the other.
+    let permits = options.permits.as_ref().filter(|_| plan.queue.is_none());
+    let permits = permits.and_then(|permits| {
         let permits = match permits {
             Permits::Number(number) => Literal::u32_unsuffixed(*number).into_token_stream(),
             Permits::Expression(expr) if is_constant(expr, item) => expr.into_token_stream(),
@@ -575,6 +577,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         duration_setter("max_hold", options.max_hold.as_ref()),
         duration_setter("hold_at_least", options.hold_at_least.as_ref()),
         (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost())),
+        plan.compensation.as_ref().map(|_| quote!(compensate())),
         options.reentrant.then(|| quote!(reentrant())),
         options.shared.then(|| quote!(shared())),
         permits,

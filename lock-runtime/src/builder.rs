@@ -48,6 +48,7 @@ pub struct LockManagerBuilder {
     settings: BackendSettings,
     redact_keys: bool,
     hand_off: bool,
+    wait_for_release: bool,
     owner: Option<String>,
     default_wait: Option<Duration>,
     #[cfg(feature = "queue")]
@@ -61,6 +62,7 @@ impl Default for LockManagerBuilder {
             settings: BackendSettings::default(),
             redact_keys: false,
             hand_off: true,
+            wait_for_release: false,
             owner: None,
             default_wait: None,
             #[cfg(feature = "queue")]
@@ -188,18 +190,26 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether each tokio runtime that sends five or more requests through this manager gets
-    /// its own connection. Default: true, unless the application is built with `panic = "abort"`.
+    /// Sets whether every call waits for the reply to its release. Default: false.
     ///
-    /// Acquires and releases then run on the caller's runtime, which is faster than going through
-    /// the manager's background thread. With Redlock, each runtime opens one connection per server.
-    /// With PostgreSQL, this setting has no effect.
+    /// By default, a call that may wait for its lock (`on_conflict = "retry"`, or
+    /// [`run`](crate::LockRequest::run)) returns as soon as its release is written to the socket,
+    /// on one Redis server and on PostgreSQL. That saves a round trip. This manager's next call
+    /// finds the lock free, and waiters elsewhere get it at once. Calls with `once`,
+    /// `hold_at_least` or `min_replicas` always wait.
     ///
-    /// Set this to false if a runtime was built without `enable_io`, because tokio panics when a
-    /// connection is opened on such a runtime. The manager catches the panic and does not retry,
-    /// but the application's panic hook still reports it.
-    pub fn connection_per_runtime(mut self, per_runtime: bool) -> Self {
-        self.settings.runtime_connections = per_runtime;
+    /// Set this to true if another process must find the lock free right after the call, without
+    /// waiting. Otherwise it can get a conflict for up to one round trip.
+    ///
+    /// ```
+    /// # async fn example() -> Result<(), lock_runtime::LockError> {
+    /// let builder = lock_runtime::LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.wait_for_release(true).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn wait_for_release(mut self, wait: bool) -> Self {
+        self.wait_for_release = wait;
         self
     }
 
@@ -213,8 +223,7 @@ impl LockManagerBuilder {
     /// the backend granted it. It is handed off at most as many times as there were waiters at the
     /// grant, and never more than 63 times.
     ///
-    /// Set this to false if each caller needs its own owner token, or if processes must get the
-    /// lock in order of arrival.
+    /// Set this to false if each caller needs its own owner token.
     pub fn hand_off(mut self, hand_off: bool) -> Self {
         self.hand_off = hand_off;
         self
@@ -370,6 +379,7 @@ impl LockManagerBuilder {
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
         (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
+        context.wait_for_release = self.wait_for_release;
         #[cfg(feature = "queue")]
         {
             context.queue = self.queue;

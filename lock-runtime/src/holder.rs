@@ -150,7 +150,7 @@ impl LongHold {
             let leader = if options.is_leader { "leader " } else { "" };
             let hold_at_least = options
                 .hold_at_least
-                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time.get())));
+                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
             format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(options.ttl)).into()
         })
     }

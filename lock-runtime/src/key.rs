@@ -81,6 +81,7 @@ impl Key {
     }
 
     /// The namespace prefix, as last set by a manager.
+    #[cfg(feature = "redis")]
     pub(crate) fn namespace(&self) -> &str {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }

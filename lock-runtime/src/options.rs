@@ -1,6 +1,5 @@
 //! The options of an annotated function or a request, before and after validation.
 
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::error::LockError;
@@ -58,24 +57,23 @@ pub(crate) enum StoppedBy {
 }
 
 /// Who may hold a lock at the same time as this call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum LockMode {
     /// No other call may hold the lock at the same time.
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// A semaphore: up to this many calls (at least 2) hold the lock at once.
+    /// A semaphore: up to this many calls hold the lock at once.
     Permits(u32),
 }
 
 impl LockMode {
-    /// Returns true if a call with this mode can acquire a lock that already has `holders`
-    /// compatible holders.
-    pub(crate) fn allows(self, holders: usize) -> bool {
+    /// Returns how many holders a call with this mode accepts, including itself.
+    pub(crate) const fn capacity(self) -> usize {
         match self {
-            Self::Exclusive => holders == 0,
-            Self::Shared => true,
-            Self::Permits(permits) => u32::try_from(holders).is_ok_and(|holders| holders < permits),
+            Self::Exclusive => 1,
+            Self::Shared => usize::MAX,
+            Self::Permits(permits) => permits as usize,
         }
     }
 
@@ -124,6 +122,7 @@ pub struct CallOptions {
     pub(crate) permits: Option<u32>,
     pub(crate) stopped_by: StoppedBy,
     is_leader: bool,
+    pub(crate) compensates: bool,
 }
 
 /// These methods are `const`, so that the macro can build an attribute's options as a constant.
@@ -148,6 +147,7 @@ impl CallOptions {
             permits: None,
             stopped_by: StoppedBy::Caller,
             is_leader: false,
+            compensates: false,
         }
     }
 
@@ -242,7 +242,7 @@ impl CallOptions {
             let reason = format!("{reason}; remove `{option}`");
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
-        (self.on_conflict, self.stopped_by) = (OnConflict::Skip, StoppedBy::Library);
+        (self.on_conflict, self.stopped_by, self.permits) = (OnConflict::Skip, StoppedBy::Library, None);
         Ok(self)
     }
 
@@ -289,6 +289,12 @@ impl CallOptions {
     }
 
     #[must_use]
+    pub const fn compensate(mut self) -> Self {
+        self.compensates = true;
+        self
+    }
+
+    #[must_use]
     pub const fn reentrant(mut self) -> Self {
         self.reentrant = true;
         self
@@ -316,11 +322,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
     pub(crate) caller: Caller,
-    /// True if the call has `once`: it stops waiting when another call caches a result.
-    pub(crate) awaits_result: bool,
-    /// The time that a `once` call has already spent waiting to read the result cache. It counts
-    /// against `wait`.
-    pub(crate) delay: Duration,
+    /// True if the call has `once`, so a cached result ends it.
+    pub(crate) accepts_result: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -342,31 +345,13 @@ pub(crate) struct LeaseOptions {
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
     /// `None`: the lease is never renewed.
-    pub(crate) renew_every: Option<CompactDuration>,
-    pub(crate) max_hold: Option<CompactDuration>,
-    pub(crate) hold_at_least: Option<CompactDuration>,
+    pub(crate) renew_every: Option<Duration>,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) hold_at_least: Option<Duration>,
     /// True if the call takes part in a leader election (see [`CallOptions::lead`]).
     pub(crate) is_leader: bool,
-}
-
-/// A duration of up to 584 years. With or without `Option`, it has half the size of a `Duration`,
-/// which matters in types that exist for each lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CompactDuration(NonZeroU64);
-
-impl CompactDuration {
-    pub(crate) fn new(duration: Duration) -> Self {
-        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        Self(NonZeroU64::MIN.saturating_add(nanos))
-    }
-
-    pub(crate) fn get(self) -> Duration {
-        Duration::from_nanos(self.as_nanos())
-    }
-
-    pub(crate) fn as_nanos(self) -> u64 {
-        self.0.get() - 1
-    }
+    /// True if the call may return once its release is written, without waiting for the reply.
+    pub(crate) may_return_early: bool,
 }
 
 impl CallOptions {
@@ -392,7 +377,7 @@ impl CallOptions {
             }
             (false, Some(0)) => Err("it must be at least 1; with `permits = 0` nobody could acquire the lock"),
             (true, None) => Ok(LockMode::Shared),
-            (false, None | Some(1)) => Ok(LockMode::Exclusive),
+            (false, None) => Ok(LockMode::Exclusive),
             (false, Some(permits)) => Ok(LockMode::Permits(permits)),
         }
     }
@@ -456,17 +441,20 @@ impl ResolvedOptions {
                 function: options.site.function,
                 stopped_by: options.stopped_by,
                 ttl,
-                renew_every: renew_every.map(CompactDuration::new),
-                max_hold: options.max_hold.map(CompactDuration::new),
-                hold_at_least: options.hold_at_least.map(CompactDuration::new),
+                renew_every,
+                max_hold: options.max_hold,
+                hold_at_least: options.hold_at_least,
                 is_leader: options.is_leader,
+                // Other processes do not wait for the lock of a call that does not wait itself.
+                may_return_early: wait.holder.is_some()
+                    && options.hold_at_least.is_none()
+                    && options.stopped_by == StoppedBy::Caller,
             },
             wait,
             backoff: options.backoff,
             mode,
             caller: Caller::Outside,
-            awaits_result: false,
-            delay: Duration::ZERO,
+            accepts_result: false,
         })
     }
 }
@@ -529,10 +517,7 @@ mod tests {
             resolved.backoff,
             (Duration::from_millis(20), Duration::from_millis(500))
         );
-        assert_eq!(
-            resolved.lease.renew_every.map(CompactDuration::get),
-            Some(Duration::from_secs(10))
-        );
+        assert_eq!(resolved.lease.renew_every, Some(Duration::from_secs(10)));
         assert_eq!((resolved.lease.max_hold, resolved.lease.hold_at_least), (None, None));
     }
 
@@ -547,12 +532,9 @@ mod tests {
         assert_eq!(resolved.lease.ttl, SECOND * 2);
         assert_eq!(resolved.wait, waits(SECOND * 3, SECOND * 3));
         assert_eq!(resolved.backoff, (SECOND, SECOND));
-        assert_eq!(resolved.lease.renew_every.map(CompactDuration::get), Some(SECOND));
+        assert_eq!(resolved.lease.renew_every, Some(SECOND));
         assert_eq!(
-            (
-                resolved.lease.max_hold.map(CompactDuration::get),
-                resolved.lease.hold_at_least.map(CompactDuration::get)
-            ),
+            (resolved.lease.max_hold, resolved.lease.hold_at_least),
             (Some(SECOND * 4), Some(SECOND * 5))
         );
         assert_eq!(valid(CallOptions::fail().never_renew()).lease.renew_every, None);

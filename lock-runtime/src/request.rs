@@ -51,10 +51,9 @@ impl LockManager {
     /// Creates a request for several locks. It gets all of them, or none.
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
-    /// ignored. A waiting request normally holds none of the locks. To avoid starvation, a request
-    /// that is repeatedly overtaken keeps some of them for a limited time. On a
-    /// [`LockStore`](crate::store::LockStore), a waiting request never keeps locks, so all keys
-    /// must be free at once.
+    /// ignored. A waiting request holds none of the locks. So that it does not starve, it may keep
+    /// later requests from a free key for a limited time. With Redlock or a
+    /// [`LockStore`](crate::store::LockStore), all keys must be free at once.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -122,7 +121,8 @@ impl LockRequest {
     }
 
     /// Sets the range of the random delay between the attempts of a waiting request. A notification
-    /// can wake the request earlier. Default: 20 ms to 500 ms.
+    /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms.
+    /// Default: 20 ms to 500 ms.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.options = self.options.backoff(min, max);
         self
@@ -165,8 +165,8 @@ impl LockRequest {
     }
 
     /// Requests a shared (read) lock. Many readers can hold the lock together, or one writer. A
-    /// request without `shared` waits until all readers have released the lock. While a writer
-    /// waits, new readers wait behind it.
+    /// request without `shared` waits until all readers have released the lock. A waiting
+    /// writer is not overtaken by a reader that starts more than two round trips after it.
     ///
     /// Cannot be combined with [`permits`](Self::permits), and is not supported with Redlock.
     pub fn shared(mut self) -> Self {
@@ -177,9 +177,10 @@ impl LockRequest {
     /// Uses the lock as a semaphore: up to `permits` requests can hold it at the same time. A
     /// request without this option cannot acquire the lock while any permit is held. Each request
     /// checks the number of holders against its own `permits`, so the limit may differ between
-    /// application versions. Default: 1.
+    /// application versions.
     ///
-    /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
+    /// Cannot be combined with [`shared`](Self::shared). With Redlock or a
+    /// [`LockStore`](crate::store::LockStore) only 1 is supported, and makes a plain lock.
     pub fn permits(mut self, permits: u32) -> Self {
         self.options = self.options.permits(permits);
         self
@@ -263,6 +264,9 @@ impl LockRequest {
     /// Acquires the lock, runs `body`, and releases the lock, as an annotated function does. The
     /// lease is renewed while the body runs. Losing the lease drops the body.
     ///
+    /// The call may return before the server has confirmed the release: see
+    /// [`wait_for_release`](crate::LockManagerBuilder::wait_for_release).
+    ///
     /// # Errors
     ///
     /// Any error of [`acquire`](Self::acquire), in which case the body did not run, or
@@ -312,8 +316,8 @@ impl LockRequest {
     /// - [`LockError::ResultMismatch`] if the cached result has a different fingerprint.
     /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value
     ///   could not be serialized.
-    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits),
-    ///   [`reentrant`](Self::reentrant) or several keys.
+    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits)
+    ///   above 1, [`reentrant`](Self::reentrant) or several keys.
     ///
     /// The inner `Result` is the output of `body`.
     ///

@@ -253,7 +253,7 @@ impl RedisServer {
         let lines = self.cli(&["KEYS", &format!("lock:distributed-lock:waiters:{{*}}:{key}")]);
         lines
             .lines()
-            .map(|line| self.cli(&["LLEN", line]).parse::<usize>().unwrap())
+            .map(|line| self.cli(&["ZCARD", line]).parse::<usize>().unwrap())
             .sum()
     }
 

@@ -2,14 +2,16 @@
 //! clock.
 
 mod grants;
+mod waiting;
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Released};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Refusal};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -19,7 +21,10 @@ use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);
-const BUSY: Acquired = Acquired::Busy(None);
+const BUSY: Acquired = Acquired::Refused(Refusal {
+    holders: Vec::new(),
+    arrival: None,
+});
 
 fn granted() -> Acquired {
     Acquired::granted(Fences::one(Fence::from(7)))
@@ -34,7 +39,10 @@ fn waiting(wait: Duration) -> CallOptions {
 async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseHandle, LockError> {
     let key = Key::from("k");
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
-    manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
+    match manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await? {
+        Acquisition::Lease(lease) => Ok(lease),
+        Acquisition::Cached(record) => panic!("{record}"),
+    }
 }
 
 /// Makes one call. Returns its result, its duration, and when its requests were sent, in
@@ -47,7 +55,7 @@ async fn call(backend: MockBackend, options: &CallOptions) -> (Result<(), LockEr
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_does_not_wait_retries_transient_failures_for_four_seconds() {
+async fn a_call_that_does_not_wait_retries_transient_failures_for_some_seconds() {
     for failure in [unsent(), unknown()] {
         let backend = MockBackend::default().acquires([(AT_ONCE, failure), (AT_ONCE, Ok(granted()))]);
         let (outcome, _, sent) = call(backend, &CallOptions::fail()).await;
@@ -57,7 +65,7 @@ async fn a_call_that_does_not_wait_retries_transient_failures_for_four_seconds()
     let always_fails = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, sent) = call(always_fails, &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
-    assert_eq!(took, Duration::from_secs(4));
+    assert_eq!(took, ms(3_800));
     assert!(sent.len() < 30, "{sent:?}");
     // The backend has waited for the replicas already.
     let unconfirmed = failed(BackendErrorKind::Unconfirmed, Applied::No);
@@ -93,25 +101,13 @@ async fn a_permanent_failure_of_an_acquire_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_on_a_hanging_backend_ends_after_four_seconds_or_its_wait() {
+async fn a_call_on_a_hanging_backend_ends_after_one_timeout_or_its_wait() {
     let (outcome, took, sent) = call(MockBackend::default(), &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
-    assert_eq!((took, sent.len()), (Duration::from_secs(4), 1));
+    assert_eq!((took, sent.len()), (ms(4_500), 1));
     let (outcome, took, _) = call(MockBackend::default(), &waiting(ms(200))).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(900), "its wait, and the time for a last reply");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_last_request_that_runs_out_of_time_does_not_hide_the_cause() {
-    let refusal = || crate::backend::BackendError {
-        source: Some("OOM".into()),
-        ..crate::backend::BackendError::transient("the server is out of memory")
-    };
-    let refuses = MockBackend::default().acquires((0..4).map(|_| (ms(900), Err(refusal()))));
-    let (outcome, _, sent) = call(refuses, &CallOptions::fail()).await;
-    assert_eq!(sent.len(), 5);
-    assert!(outcome.unwrap_err().to_string().contains("out of memory"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,24 +178,12 @@ async fn wait_forever_includes_an_unavailable_backend() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
-    let busy = |left| {
-        let value = "other".to_owned();
-        let remaining = Some(ms(left));
-        (
-            AT_ONCE,
-            Ok(Acquired::Busy(Some(StoredLock {
-                value,
-                remaining,
-                key_index: 0,
-                tie: None,
-            }))),
-        )
-    };
+    let busy = |left| (AT_ONCE, Ok(Acquired::refused(StoredLock::unknown(Some(ms(left))))));
     let backend = MockBackend::default().acquires([busy(3_000), busy(3_009), busy(100), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();
     let began = Instant::now();
     acquire(&manager, &waiting(LONG)).await.map(drop).unwrap();
-    // The caller's own request, then the one of the task. Servers count whole milliseconds.
+    // The second request asks for a position. Servers count whole milliseconds.
     assert_eq!(backend.acquired(began), [0, 0, 3_010, 3_110]);
 }
 
@@ -230,7 +214,7 @@ async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
     assert_eq!(handle.inner().fence.get(), 7);
 }
 
-/// A paused process or a blocked executor polls the call long after the acquire task has served it.
+/// A paused process or a blocked executor polls the call long after its grant.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_again() {
     let expires = waiting(LONG).ttl(ms(100)).never_renew();
@@ -238,11 +222,11 @@ async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_agai
         ("expired", expires),
         ("shared", expires.shared()),
         ("permits", expires.permits(2)),
-        ("max_hold", waiting(LONG).ttl(ms(100)).max_hold(ms(150))),
+        ("renewed", waiting(LONG).ttl(ms(300))),
     ];
     for (case, options) in cases {
         let second = Acquired::granted(Fences::one(Fence::from(8)));
-        let replies = [BUSY, granted(), second].map(|reply| (AT_ONCE, Ok(reply)));
+        let replies = [granted(), second].map(|reply| (AT_ONCE, Ok(reply)));
         let (_backend, manager) = MockBackend::default().acquires(replies).manager();
         let mut call = pin!(acquire(&manager, &options));
         assert!(call.as_mut().now_or_never().is_none(), "{case}");
@@ -254,7 +238,7 @@ async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_agai
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_whose_lease_is_lost_before_it_is_polled_keeps_its_timeout() {
-    let replies = [BUSY, granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
+    let replies = [granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
     let (options, began) = (waiting(ms(300)).ttl(ms(100)).never_renew(), Instant::now());
     let mut call = pin!(acquire(&manager, &options));
@@ -274,7 +258,11 @@ async fn a_waiter_that_is_polled_long_after_its_timeout_gets_a_last_attempt() {
         (granted(), granted()),
     ] {
         let is_busy = last == BUSY;
-        let replies = [(AT_ONCE, Ok(BUSY)), (AT_ONCE, Ok(unseen)), (ms(40), Ok(last))];
+        let replies = [
+            (AT_ONCE, Ok(unseen)),
+            (ms(40), Ok(if is_busy { BUSY } else { granted() })),
+            (ms(40), Ok(last)),
+        ];
         let (_backend, manager) = MockBackend::default().acquires(replies).manager();
         let mut call = pin!(acquire(&manager, &options));
         assert!(call.as_mut().now_or_never().is_none());
@@ -287,25 +275,9 @@ async fn a_waiter_that_is_polled_long_after_its_timeout_gets_a_last_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_misses_the_lease_of_its_last_attempt_reports_a_conflict() {
-    let replies = [(AT_ONCE, Ok(BUSY)), (AT_ONCE, Ok(BUSY)), (ms(40), Ok(granted()))];
-    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
-    let options = waiting(ms(300)).ttl(ms(100)).never_renew();
-    let mut call = pin!(acquire(&manager, &options));
-    assert!(timeout(ms(310), call.as_mut()).await.is_err());
-    sleep(ms(200)).await;
-    assert!(call.now_or_never().unwrap().map(drop).unwrap_err().is_conflict());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
     let grant = |after, fence| (after, Ok(Acquired::granted(Fences::one(Fence::from(fence)))));
-    let replies = [
-        (AT_ONCE, Ok(BUSY)),
-        grant(AT_ONCE, 1),
-        grant(ms(500), 2),
-        grant(AT_ONCE, 3),
-    ];
+    let replies = [grant(AT_ONCE, 1), grant(ms(500), 2), grant(AT_ONCE, 3)];
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
     let (short, long) = (waiting(LONG).ttl(ms(100)).never_renew(), waiting(LONG));
     let (mut late, mut other) = (pin!(acquire(&manager, &short)), pin!(acquire(&manager, &long)));
@@ -317,25 +289,31 @@ async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_that_misses_its_lease_goes_behind_the_waiters_of_other_processes() {
-    let replies = [BUSY, granted(), granted()].map(|reply| (AT_ONCE, Ok(reply)));
+    let replies = [granted(), granted()].map(|reply| (AT_ONCE, Ok(reply)));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let options = waiting(LONG).ttl(ms(100)).never_renew();
     let mut call = pin!(acquire(&manager, &options));
     assert!(call.as_mut().now_or_never().is_none());
     sleep(ms(200)).await;
     call.await.unwrap();
-    assert_eq!(*backend.waited.lock().unwrap(), [Duration::ZERO; 3]);
+    assert_eq!(
+        backend.parameters.lock().unwrap().last().unwrap().waited,
+        Duration::ZERO
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
-    let replies = [BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply)));
-    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let (backend, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
     let options = waiting(LONG);
     let mut call = pin!(acquire(&manager, &options));
     assert!(call.as_mut().now_or_never().is_none());
     sleep(ms(1)).await;
     crate::manager::shutdown(&manager, ms(50)).await;
+    assert_eq!(
+        backend.requests().last(),
+        Some(&Request::Release(AfterRelease::Nothing))
+    );
     assert!(matches!(call.await, Err(LockError::ShutDown { .. })));
 }
 
@@ -378,7 +356,7 @@ async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseHan
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_ends_a_wait_and_releases_a_late_grant() {
+async fn a_shutdown_ends_a_wait_and_a_request() {
     let (_, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(BUSY))]).manager();
     let outcome = acquire_during_shutdown(&manager).await;
     assert!(matches!(outcome.map(drop), Err(LockError::ShutDown { key: Some(_) })));
@@ -386,11 +364,6 @@ async fn a_shutdown_ends_a_wait_and_releases_a_late_grant() {
     let (backend, manager) = MockBackend::default().acquires([(ms(300), Ok(granted()))]).manager();
     let outcome = acquire_during_shutdown(&manager).await;
     assert!(matches!(outcome.map(drop), Err(LockError::ShutDown { key: Some(_) })));
-    sleep(ms(1)).await;
-    assert_eq!(
-        backend.requests().last(),
-        Some(&Request::Release(AfterRelease::Nothing))
-    );
     let before = backend.requests().len();
     assert!(matches!(
         acquire(&manager, &CallOptions::fail()).await.map(drop),
@@ -409,165 +382,4 @@ async fn a_dropped_manager_leaves_no_task_on_the_callers_runtime() {
     drop(manager);
     sleep(ms(1)).await;
     assert_eq!(tasks.num_alive_tasks(), 0);
-}
-
-/// Starts the given number of concurrent readers, and returns their results.
-async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), LockError>> {
-    let read = async |_| acquire(manager, &CallOptions::fail().shared()).await.map(drop);
-    futures_util::future::join_all((0..count).map(read)).await
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_burst_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
-    const CROWD: usize = 3 * first_request_limits::MAX_READER_REQUESTS;
-    let replies = (0..=CROWD).map(|_| (ms(100), Ok(granted())));
-    let (backend, manager) = MockBackend::default().acquires(replies).manager();
-    let began = Instant::now();
-    let other = async {
-        sleep(ms(50)).await;
-        let key = Key::from("other");
-        let options = ResolvedOptions::new(&CallOptions::fail().shared(), DEFAULT_TTL, None, &key).unwrap();
-        let _owner = manager
-            .acquirer(&key)
-            .unwrap()
-            .acquire(&key.into(), &options)
-            .await
-            .unwrap();
-        began.elapsed()
-    };
-    let (results, other) = tokio::join!(readers(&manager, CROWD), other);
-    assert!(results.iter().all(Result::is_ok));
-    assert_eq!(other, ms(150));
-    let at_once = backend.acquired(began).into_iter().filter(|sent| *sent == 0).count();
-    assert_eq!(at_once, 2 * first_request_limits::MAX_READER_REQUESTS);
-}
-
-#[tokio::test(start_paused = true)]
-async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
-    let (backend, manager) = MockBackend::default().manager();
-    let began = Instant::now();
-    let results = readers(&manager, 2 * first_request_limits::MAX_READER_REQUESTS + 10).await;
-    assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
-    assert_eq!(began.elapsed(), NO_WAIT_TIMEOUT);
-    assert_eq!(
-        backend.acquired(began).len(),
-        2 * first_request_limits::MAX_READER_REQUESTS + 10
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stall_does_not_let_all_readers_behind_the_limit_through() {
-    const LIMIT: usize = first_request_limits::MAX_READER_REQUESTS;
-    let (backend, manager) = MockBackend::default().manager();
-    let began = Instant::now();
-    drop(tokio::time::timeout(ms(700), readers(&manager, 10 * LIMIT)).await);
-    let after_the_stall = backend.acquired(began).into_iter().filter(|sent| *sent > 0);
-    assert_eq!(after_the_stall.count(), LIMIT);
-}
-
-/// Starts the given number of concurrent `once` calls. Returns each result and when it arrived.
-#[cfg(feature = "once")]
-async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
-    let (locks, began) = (crate::LockManager(manager), Instant::now());
-    let call = async |id: usize| {
-        let output = locks
-            .lock(id.to_string())
-            .wait(ms(3_000))
-            .run_once(LONG, async { Ok::<u8, ()>(0) })
-            .await;
-        (output.map(Result::unwrap), began.elapsed())
-    };
-    futures_util::future::join_all((0..count).map(call)).await
-}
-
-#[cfg(feature = "once")]
-#[tokio::test(start_paused = true)]
-async fn a_burst_of_calls_with_once_reads_its_results_in_waves() {
-    const CROWD: usize = 3 * first_request_limits::MAX_RESULT_READS;
-    let (backend, manager) = MockBackend::default().manager();
-    let cached = (0..CROWD).map(|_| (ms(150), Ok(Some(r#"{"value":7}"#.to_owned()))));
-    backend.results.lock().unwrap().extend(cached);
-    for (index, (output, took)) in once_calls(manager, CROWD).await.into_iter().enumerate() {
-        let wave = 1 + index / first_request_limits::MAX_RESULT_READS;
-        assert_eq!((output.unwrap(), took), (7, ms(150 * wave as u64)));
-    }
-    assert_eq!(backend.requests(), []);
-}
-
-#[cfg(feature = "once")]
-#[tokio::test(start_paused = true)]
-async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
-    let (backend, manager) = MockBackend::default().manager();
-    let slow = (0..10 * first_request_limits::MAX_RESULT_READS).map(|_| (ms(400), Ok(None)));
-    backend.results.lock().unwrap().extend(slow);
-    for (output, took) in once_calls(manager, 10 * first_request_limits::MAX_RESULT_READS).await {
-        assert!(output.unwrap_err().is_unavailable());
-        assert!((ms(3_000)..ms(4_000)).contains(&took), "{took:?}");
-    }
-}
-
-#[cfg(feature = "once")]
-#[tokio::test(start_paused = true)]
-async fn reads_that_hang_delay_a_call_with_once_for_one_stall_only() {
-    const CROWD: usize = 10 * first_request_limits::MAX_RESULT_READS;
-    let (backend, manager) = MockBackend::default().manager();
-    let hanging = (0..CROWD).map(|_| (LONG, Ok(None)));
-    let cached = (ms(10), Ok(Some(r#"{"value":7}"#.to_owned())));
-    backend.results.lock().unwrap().extend(hanging.chain([cached]));
-    let calls = once_calls(manager, CROWD + 1).await;
-    let served = calls.into_iter().filter_map(|(output, took)| output.ok().map(|_| took));
-    assert_eq!(served.collect::<Vec<_>>(), [ms(510)]);
-}
-
-#[cfg(feature = "once")]
-#[tokio::test(start_paused = true)]
-async fn neither_a_burst_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
-    const CROWD: usize = 3 * first_request_limits::MAX_RESULT_READS;
-    for (keys, expected) in [(1, ms(10)), (CROWD, ms(510))] {
-        let (backend, manager) = MockBackend::default().manager();
-        let cached = (0..=CROWD).map(|_| (ms(10), Ok(Some(r#"{"value":7}"#.to_owned()))));
-        backend.results.lock().unwrap().extend(cached);
-        let locks = crate::LockManager(Arc::clone(&manager));
-        let call = |id| {
-            Box::pin(
-                locks
-                    .lock(format!("crowd:{}", id % keys))
-                    .run_once(LONG, async { Ok::<u8, ()>(0) }),
-            )
-        };
-        let mut crowd: Vec<_> = (0..CROWD).map(call).collect();
-        for call in &mut crowd {
-            assert!(futures_util::poll!(call).is_pending());
-        }
-        let (output, took) = once_calls(manager, 1).await.remove(0);
-        assert_eq!((output.unwrap(), took), (7, expected));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_pending_release_of_this_process_is_a_conflict_only_for_a_call_that_waits() {
-    let releasing = || {
-        MockBackend::default().acquires((0..1_000).map(|_| (ms(5), failed(BackendErrorKind::Releasing, Applied::No))))
-    };
-    assert!(call(releasing(), &waiting(ms(1))).await.0.unwrap_err().is_conflict());
-    assert!(
-        call(releasing(), &CallOptions::skip())
-            .await
-            .0
-            .unwrap_err()
-            .is_unavailable()
-    );
-}
-
-/// A probe that gets its lock after the shutdown has ended could not release it.
-#[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_for_probes_in_flight() {
-    for (outage, waits) in [(ms(1_000), false), (ms(4_000), true)] {
-        let down = (0..1_000).map(|_| (AT_ONCE, unsent()));
-        let (_, manager) = MockBackend::default().acquires(down).manager();
-        assert!(acquire(&manager, &CallOptions::retry().wait(outage)).await.is_err());
-        let began = Instant::now();
-        crate::manager::shutdown(&manager, Duration::ZERO).await;
-        assert_eq!(began.elapsed() >= ms(1_000), waits, "{outage:?}");
-    }
 }

@@ -1,264 +1,203 @@
-//! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
+//! The calls of this process that want a lock, and their wait queues: one for each key and mode.
 //!
-//! One [task](super::task) per queue requests the lock from the backend, and gives it to the first
-//! waiter. When that waiter's lease ends, the lock passes to the next waiter without a request to
-//! the backend. This is a *hand-off*.
-//!
-//! The backend does not notice a hand-off, so the new lease keeps the claim and the deadline of the
-//! old one. It gets the next fencing token, and uses the options of its own call.
-//!
-//! Hand-offs stop after [`HAND_OFF_PERIOD`], so that other processes get their turn. They go only
-//! to callers that were already waiting when the backend granted the lock.
-//!
-//! If a shared lock or semaphore has room, the task acquires it for the next waiters in one batch.
+//! A queue is in arrival order. Only its first waiter polls the server and has a position there.
+//! The others sleep until they are first, or until there is room for them.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use tokio_util::sync::CancellationToken;
+use tokio::sync::Notify;
+use tokio_util::sync::DropGuard;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::acquire::attempt::Granted;
-use crate::acquire::first_request_limits::FirstRequestLimits;
-use crate::acquire::turns::Turns;
-use crate::acquire::wait_queue::{WaitQueue, Wake};
-use crate::acquire::waiter::Waiter;
-use crate::context::ManagerContext;
-use crate::error::{LockError, LostReason};
-use crate::fence::Fence;
-use crate::holder::LongHold;
-use crate::key::{Keys, RESERVED_PREFIX};
-use crate::lease::active_leases::{ActiveLeases, HandOff};
-use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
+use super::request::{Grant, Timing};
+use crate::backend::{Capabilities, Claim};
+use crate::background::clock::BootInstant;
+use crate::holder::StoredLock;
+use crate::key::Key;
 use crate::mutex::Mutex;
-use crate::options::{Caller, LockMode};
+use crate::options::{LockMode, ResolvedOptions};
 
-/// How many fencing tokens the acquire task reserves with one grant. The first lease uses one, and
-/// so does each hand-off to another waiter of this process.
-pub(crate) const FENCES_PER_GRANT: u64 = 64;
-/// How long after the backend's grant a lock may still be handed off between waiters of this
-/// process. The limit gives other processes their turn.
-const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
-const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
+/// Numbers the calls in the order of their arrival.
+pub(super) type CallId = u64;
+/// The name of a lock, and the mode in which the queue's calls want it.
+pub(super) type QueueName = (Arc<str>, LockMode);
 
-#[derive(Default)]
-pub(crate) struct WaitQueues {
-    /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
-    /// order keeps simulation tests deterministic. The queues are boxed, because every uncontended
-    /// call moves one into the map and out again.
-    by_name: Mutex<BTreeMap<String, Box<WaitQueue>>>,
-    pub(super) turns: Arc<Turns>,
-    pub(crate) limits: FirstRequestLimits,
-}
-
-/// Returns the name of a call's wait queue, which is usually the lock name. Calls share a queue if
-/// they want the same locks in the same mode.
-pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
-    let name = keys.first().name();
-    if mode == LockMode::Exclusive && !keys.are_several() {
-        return Cow::Borrowed(name);
-    }
-    // Different key lists must never share a queue name, or a call could receive a lease on the
-    // wrong keys. The reserved prefix avoids a clash with a single key, and the lengths mark where
-    // each key ends.
-    let mut name = format!("{}{RESERVED_PREFIX}{mode:?}", keys.first().namespace());
-    for key in keys.all() {
-        name.extend([" ", &key.as_str().len().to_string(), " ", key.as_str()]);
-    }
-    Cow::Owned(name)
+pub(super) struct WaitQueues {
+    queues: Mutex<Queues>,
+    /// The server has wait queues too.
+    pub(super) has_positions: bool,
 }
 
 impl WaitQueues {
-    /// Calls `change` for the queue `name`, under the mutex. Returns `T::default()` if there is no
-    /// such queue.
-    pub(super) fn with<T: Default>(&self, name: &str, change: impl FnOnce(&mut WaitQueue) -> T) -> T {
-        let mut by_name = self.by_name.lock();
-        let Some(queue) = by_name.get_mut(name) else {
-            return T::default();
-        };
-        let output = change(queue);
-        let unused = queue.is_unused().then(|| by_name.remove(name));
-        drop(by_name);
-        drop(unused);
+    pub(super) fn new(capabilities: &Capabilities) -> Self {
+        Self {
+            queues: Mutex::default(),
+            has_positions: capabilities.has_wait_queues,
+        }
+    }
+
+    /// Calls `change` under the mutex. Tasks are woken afterwards, because a waker runs the
+    /// executor's code.
+    pub(super) fn with<T>(&self, change: impl FnOnce(&mut Queues) -> T) -> T {
+        let mut queues = self.queues.lock();
+        let output = change(&mut queues);
+        let changed = std::mem::take(&mut queues.changed);
+        drop(queues);
+        changed.iter().for_each(|call| call.notify_one());
         output
     }
-
-    /// Registers a new caller. Returns `None` if the caller must first try to get the lock itself.
-    /// Otherwise the caller is now queued, and the result says which task to wake.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::ShutDown`] if the manager is shutting down.
-    pub(super) fn join(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Option<Wake>, LockError> {
-        let mut by_name = self.by_name.lock();
-        check_open(waiter, context)?;
-        let (name, mode) = (waiter.queue_name(), waiter.options.mode);
-        if let Some(queue) = by_name.get_mut(name).filter(|queue| !queue.may_try(mode)) {
-            return Ok(Some(queue.push(Arc::clone(waiter))));
-        }
-        // An exclusive single-key call takes the first place in the queue now, so that later
-        // callers wait behind it. Other calls join the queue only if their own attempt finds the
-        // lock held.
-        if waiter.is_plain() {
-            by_name.insert(name.to_owned(), Box::new(WaitQueue::with_first(Arc::clone(waiter))));
-        } else if let LockMode::Permits(_) = mode {
-            by_name.entry(name.to_owned()).or_default().begin_first_request();
-        }
-        Ok(None)
-    }
-
-    /// Queues a waiter whose own attempt found the lock held, so that the acquire task takes over.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::ShutDown`] if the manager is shutting down.
-    pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
-        let mut by_name = self.by_name.lock();
-        check_open(waiter, context)?;
-        let queue = by_name.entry(waiter.queue_name().to_owned()).or_default();
-        Ok(queue.end_first_try(waiter))
-    }
-
-    /// Queues a caller again, because it could not use its lease.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::ShutDown`] if the manager is shutting down.
-    pub(super) fn rejoin(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
-        let mut by_name = self.by_name.lock();
-        check_open(waiter, context)?;
-        let queue = by_name.entry(waiter.queue_name().to_owned()).or_default();
-        Ok(queue.push(Arc::clone(waiter)))
-    }
-
-    /// Fails the waiters that may no longer acquire locks during a shutdown.
-    pub(crate) fn shut_down(&self, context: &ManagerContext) {
-        let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
-        for name in names {
-            let is_closed = |waiter: &Waiter| context.is_closed_to(waiter.options.caller);
-            let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task()));
-            for waiter in refused {
-                waiter.finish(Err(waiter.shut_down_error()));
-            }
-            if let Some(task) = task {
-                task.notify_one();
-            }
-        }
-    }
 }
 
-/// Fails if the manager is shutting down and no longer accepts this caller. Call it under the
-/// queues' mutex, so that a concurrent shutdown cannot miss the waiter.
-fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
-    if context.is_closed_to(waiter.options.caller) {
-        return Err(waiter.shut_down_error());
-    }
-    Ok(())
+#[derive(Default)]
+pub(super) struct Queues {
+    /// All calls in progress, including those that are in no queue.
+    pub(super) waiters: BTreeMap<CallId, Box<Waiter>>,
+    /// The queues that have a waiter.
+    pub(super) by_name: BTreeMap<QueueName, Queue>,
+    last_id: CallId,
+    /// The calls to wake once the mutex is unlocked.
+    changed: Vec<Arc<Notify>>,
 }
 
-impl HandOff for WaitQueues {
-    fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
-        let budget = lease.hand_offs.as_deref().filter(|_| loss.is_none());
-        let is_handed_off = budget.is_some_and(|budget| self.try_hand_off(lease, budget, active_leases));
-        if !is_handed_off {
-            // Lets the callers that have arrived since the task's last poll use its next grant.
-            if let Some(budget) = budget
-                && lease.context.capabilities.grants_by_notification
-                && lease.claim.is_plain()
-            {
-                self.with(lease.claim.name(), |queue| {
-                    let confirmed = budget.release_confirmed.get_or_init(CancellationToken::new);
-                    queue.last_release = Some((lease.clock.now(), confirmed.clone()));
-                });
-            }
-            if lease.options.hold_at_least.is_none() {
-                self.turns
-                    .release_begins(&lease.claim.keys, lease.claim.value.mode, lease.clock);
-            }
-        }
-        is_handed_off
-    }
+/// The part of a call that other calls, releases and a shutdown can see.
+pub(super) struct Waiter {
+    pub(super) claim: Claim,
+    pub(super) options: ResolvedOptions,
+    /// Sets the call's position on the server.
+    pub(super) arrived: BootInstant,
+    pub(super) queue: Option<QueueName>,
+    /// The server may have a lock or a position for `claim`. Whoever removes this waiter must
+    /// release the claim, or turn it into a lease.
+    pub(super) is_stored: bool,
+    /// The call has sent a request, and has not seen the reply yet.
+    pub(super) is_requesting: bool,
+    /// There may be room for the call. Stays set until the reply to the request that this causes,
+    /// so that a second free permit wakes a second call.
+    pub(super) is_woken: bool,
+    pub(super) handed_off: Option<Box<Grant>>,
+    /// Tells the call to look at its state again.
+    pub(super) changed: Arc<Notify>,
+    /// Cancels the request in flight, and lets a shutdown end, when this waiter is dropped.
+    pub(super) _guards: (DropGuard, TaskTrackerToken),
 }
 
-impl WaitQueues {
-    /// Returns false if `budget` is used up, or the next waiter cannot use this lease.
-    fn try_hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget, active_leases: &Arc<ActiveLeases>) -> bool {
-        if budget.left == 0 || lease.options.hold_at_least.is_some() || lease.context.is_closed_to(Caller::Outside) {
-            return false;
-        }
-        let now = lease.clock.now();
-        if now >= budget.until {
-            return false;
-        }
-        let (deadline, renewal) = lease.schedule_after_hand_off(now);
-        // The `long_hold` label is part of the lock's value, and shows operators the leader flag
-        // and `hold_at_least`. A hand-off does not rewrite the value, so the label must also be
-        // right for the new holder.
-        let can_use = |waiter: &Waiter| {
-            waiter.may_use_grant(budget.issued_after)
-                && LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold
-                && is_enough_for(waiter, lease.options.ttl, deadline.since(now))
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) calls: BTreeSet<CallId>,
+    pub(super) last_reply: LastReply,
+}
+
+/// What the calls of a queue last heard from the server.
+#[derive(Default, Clone)]
+pub(super) enum LastReply {
+    /// Nothing yet, so the lock is probably free.
+    #[default]
+    None,
+    /// One of the calls got the lock. The first waiter sends nothing before `quiet_until`.
+    Granted {
+        quiet_until: BootInstant,
+    },
+    Refused(StoredLock, Timing),
+    Failing {
+        since: BootInstant,
+    },
+}
+
+impl Queues {
+    /// Adds a call. If it may wait, it joins the longest queue among its keys.
+    pub(super) fn insert(&mut self, waiter: Box<Waiter>) -> CallId {
+        let (claim, options) = (&waiter.claim, &waiter.options);
+        let keys = claim.keys.all().iter().filter(|_| options.wait.holder.is_some());
+        let lengths = keys.map(|key| queue_name(key, options.mode)).map(|name| {
+            let len = self.by_name.get(&name).map_or(0, |queue| queue.calls.len());
+            (len, name)
+        });
+        // Other calls may succeed side by side, so only a refusal creates their queue.
+        let creates_queue = claim.is_plain() && !options.accepts_result;
+        let longest = lengths.max().filter(|(len, _)| *len > 0 || creates_queue);
+        self.last_id += 1;
+        self.waiters.insert(self.last_id, waiter);
+        self.move_to(self.last_id, longest.map(|(_, name)| name));
+        self.last_id
+    }
+
+    /// Removes a call. Drop the returned value after the mutex is unlocked.
+    pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Waiter>> {
+        self.move_to(id, None);
+        self.waiters.remove(&id)
+    }
+
+    /// Removes the calls that `which` selects, and tells them so.
+    pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
+        let selected = self.waiters.iter().filter(|(_, waiter)| which(waiter));
+        let ids: Vec<_> = selected.map(|(id, _)| *id).collect();
+        ids.iter().for_each(|id| self.notify(*id));
+        ids.into_iter().filter_map(|id| Some(*self.remove(id)?)).collect()
+    }
+
+    /// Moves a call to the queue `name`, or out of its queue. It keeps its age.
+    pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
+        let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| waiter.queue != name) else {
+            return;
         };
-        let name = queue_name(&lease.claim.keys, lease.claim.value.mode);
-        let Some((waiter, position_released, wake)) = self.with(&name, |queue| queue.take_for_hand_off(can_use)) else {
-            return false;
-        };
-        if let Wake::Task(task) = wake {
-            task.notify_one();
+        if let Some(old) = std::mem::replace(&mut waiter.queue, name.clone())
+            && let Some(queue) = self.by_name.get_mut(&old)
+        {
+            queue.calls.remove(&id);
+            match queue.calls.first().copied() {
+                None => drop(self.by_name.remove(&old)),
+                Some(first) if first > id => self.notify(first),
+                Some(_) => {}
+            }
         }
-        let next_renewal = next_renewal(now, &waiter.options.lease)
-            .min(renewal)
-            .min(now.plus(deadline.since(now) / 4));
-        let grant = NewLease {
-            claim: lease.claim.clone(),
-            fence: Fence::from(lease.fence.get() + 1),
-            deadline,
-            next_renewal,
-            granted_at: now,
-            hand_offs: Some(Box::new(HandOffBudget {
-                left: budget.left - 1,
-                position_released,
-                release_confirmed: OnceLock::new(),
-                ..*budget
-            })),
+        if let Some(name) = name {
+            self.by_name.entry(name).or_default().calls.insert(id);
+        }
+    }
+
+    pub(super) fn queue_of(&mut self, id: CallId) -> Option<&mut Queue> {
+        self.by_name.get_mut(self.waiters.get(&id)?.queue.as_ref()?)
+    }
+
+    pub(super) fn is_first(&mut self, id: CallId) -> bool {
+        self.queue_of(id).is_some_and(|queue| queue.calls.first() == Some(&id))
+    }
+
+    /// Records a reply in the queue of the call `id`, and wakes the first `room` other waiters.
+    pub(super) fn record(&mut self, id: CallId, reply: LastReply, room: usize) {
+        let Some(queue) = self.queue_of(id) else {
+            return;
         };
-        waiter.grant(grant, active_leases);
-        true
+        queue.last_reply = reply;
+        let others = queue.calls.iter().copied().filter(|other| *other != id);
+        let woken: Vec<_> = others.take(room).collect();
+        self.wake(woken);
+    }
+
+    /// Wakes the waiters in the queue of the call `id` that `which` selects.
+    pub(super) fn wake_if(&mut self, id: CallId, which: impl Fn(&Waiter) -> bool) {
+        let mut calls = self.queue_of(id).map(|queue| queue.calls.clone()).unwrap_or_default();
+        calls.retain(|call| self.waiters.get(call).is_some_and(|waiter| which(waiter)));
+        self.wake(calls);
+    }
+
+    /// Lets these calls send a request, each with its own claim.
+    pub(super) fn wake(&mut self, calls: impl IntoIterator<Item = CallId>) {
+        for id in calls {
+            if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) {
+                waiter.is_woken = true;
+                self.notify(id);
+            }
+        }
+    }
+
+    pub(super) fn notify(&mut self, id: CallId) {
+        let waiter = self.waiters.get(&id);
+        self.changed.extend(waiter.map(|waiter| Arc::clone(&waiter.changed)));
     }
 }
 
-pub(crate) fn hand_off_budget(granted: &Granted, others: usize) -> HandOffBudget {
-    HandOffBudget {
-        left: (others as u64).min(granted.fences.count - 1),
-        issued_after: granted.issued_after,
-        follows_other_process: granted.follows_other_process,
-        until: granted.granted_at.plus(HAND_OFF_PERIOD),
-        position_released: None,
-        release_confirmed: OnceLock::new(),
-    }
+pub(super) fn queue_name(key: &Key, mode: LockMode) -> QueueName {
+    (key.name().into(), mode)
 }
-
-/// Returns true if a lease with this `ttl` and `remaining` time may be handed off to `waiter`. All
-/// of these must hold:
-///
-/// - The waiter uses the same ttl as the lease. Otherwise its renewal could shorten the lease.
-/// - The waiter has renewals turned on (`renew_every`), because part of the ttl is already used up.
-/// - The waiter has not timed out.
-/// - The lease is valid for at least `MIN_REMAINING_TTL`, or a quarter of its ttl.
-fn is_enough_for(waiter: &Waiter, ttl: Duration, remaining: Duration) -> bool {
-    waiter.options.lease.ttl == ttl
-        && waiter.options.lease.renew_every.is_some()
-        && !waiter.is_overdue()
-        && (remaining >= MIN_REMAINING_TTL || remaining >= ttl / 4)
-}
-
-#[cfg(test)]
-impl WaitQueues {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_name.lock().is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests;

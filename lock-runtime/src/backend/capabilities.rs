@@ -31,11 +31,10 @@ pub(crate) struct Capabilities {
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call. `None` means no limit.
     pub(crate) max_keys: Option<usize>,
-    /// Just before it sends a release, the backend wakes the next waiter of this process. That
-    /// waiter's acquire then reaches the server in the same batch as the release.
-    pub(crate) acquires_with_release: bool,
-    /// A release can pass the lock to a waiter, which gets its fencing token in a notification.
-    pub(crate) grants_by_notification: bool,
+    /// The server keeps waiters in order. Without that, they poll and listen for releases.
+    pub(crate) has_wait_queues: bool,
+    /// Every request is answered in its first poll.
+    pub(crate) is_in_process: bool,
     /// Overrides [`RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
     pub(crate) long_renewal_window: Option<Duration>,
     /// Retries failed releases in the background. A shutdown waits for these retries.

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
@@ -22,6 +23,25 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
+    /// Creates an exclusive claim. Its token comes from the operating system's random number
+    /// generator, so that a fork of this process or a clone of its machine gets another one.
+    pub(crate) fn new(keys: Keys, owner: &Arc<str>, function: &'static str) -> Self {
+        let mut value = OwnerToken {
+            token: Uuid::new_v4(),
+            owner: Arc::clone(owner),
+            function,
+            long_hold: None,
+            since: 0,
+            mode: LockMode::Exclusive,
+        };
+        value.stamp();
+        Self {
+            keys,
+            value,
+            is_contended: false,
+        }
+    }
+
     pub(crate) fn key(&self) -> &Key {
         self.keys.first()
     }
@@ -73,6 +93,12 @@ pub(crate) struct OwnerToken {
 }
 
 impl OwnerToken {
+    /// Sets `since` to the wall-clock time, which is for display only.
+    pub(crate) fn stamp(&mut self) {
+        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.since = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+    }
+
     #[cfg(test)]
     pub(crate) fn for_test(token: u128, owner: &str) -> Self {
         Self {

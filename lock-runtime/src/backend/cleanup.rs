@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease};
 use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendFuture, BackendResult, Claim, Released,
+    AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendFuture, BackendResult, Claim, Release,
+    Released, StoredLock,
 };
 
 pub(super) trait Server: Clone + Send + Sync + 'static {
@@ -19,7 +20,7 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
     fn send_release(
         &self,
         claim: &Claim,
-        after: AfterRelease,
+        release: Release,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
@@ -31,8 +32,6 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
 /// What an acquire may have left on the server.
 pub(super) enum InFlight<R> {
     Nothing,
-    /// A position in the server's wait queue.
-    Position,
     Request(R),
     /// An unanswered acquire request. A release may overtake it on the way to the server.
     Lost,
@@ -58,32 +57,30 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
     }
 
     pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
-        match &reply {
-            Err(error) if error.applied == Applied::Unknown && !matches!(self.in_flight, InFlight::Nothing) => {}
-            // Set `Position`, so that `drop` removes the claim from the server's wait queue. This
-            // request did not get the lock, but an earlier request of the same claim may have
-            // joined that queue.
-            Err(_) | Ok(Acquired::Busy(_)) if self.request.is_repeated() => self.in_flight = InFlight::Position,
-            Ok(_) | Err(_) => self.in_flight = InFlight::Nothing,
+        if !reply.as_ref().is_err_and(|error| error.applied == Applied::Unknown) {
+            self.in_flight = InFlight::Nothing;
         }
-        match reply {
-            Ok(Acquired::Busy(Some(holder))) if self.server.releases().is_released(holder.value.as_bytes()) => {
+        // A claim with a position is notified of the release.
+        let is_released = |holder: &StoredLock| self.server.releases().is_released(holder.value.as_bytes());
+        match &reply {
+            Ok(Acquired::Refused(refusal))
+                if self.request.queue.is_none() && refusal.holders.iter().all(is_released) =>
+            {
                 Err(BackendError::releasing())
             }
-            reply => reply,
+            _ => reply,
         }
     }
 }
 
 impl<S: Server> Drop for AcquireGuard<'_, S> {
     fn drop(&mut self) {
-        let (is_lost, release_behind) = match std::mem::replace(&mut self.in_flight, InFlight::Nothing) {
+        let release_behind = match std::mem::replace(&mut self.in_flight, InFlight::Nothing) {
             InFlight::Nothing => return,
-            InFlight::Position => (false, None),
-            InFlight::Lost => (true, None),
+            InFlight::Lost => None,
             InFlight::Request(request) => match self.server.cancel(request) {
-                None if !self.request.is_repeated() => return,
-                release_behind => (false, release_behind),
+                None => return,
+                release_behind => release_behind,
             },
         };
         // `ttl` is how long the release is retried: as long as the claim could hold the lock. A
@@ -94,8 +91,7 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
         for part in self.claim.parts().iter() {
             let late = match &release_behind {
                 Some(release) => LateRequest::Before(release(part)),
-                None if is_lost => LateRequest::Possible,
-                None => LateRequest::None,
+                None => LateRequest::Possible,
             };
             self.server.releases().give_up(ttl, late, sender(self.server, part));
         }
@@ -107,24 +103,35 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
 pub(super) async fn release<S: Server>(
     server: &S,
     claim: &Claim,
-    after: AfterRelease,
+    release: Release,
     ttl: Duration,
 ) -> BackendResult<Released> {
-    let releases = server.releases();
-    let released = releases.release_now(after, |after, timeout| server.send_release(claim, after, timeout));
-    let released = released
-        .await
-        .map_err(|(error, after)| releases.release_later(error, after, ttl, sender(server, claim)));
-    if released.is_err() && after == AfterRelease::Nothing {
-        releases.record_released(claim.value.token);
-    }
-    released
+    let (releases, release) = (server.releases(), &release);
+    let send = |after, timeout| async move {
+        let reply = server
+            .send_release(
+                claim,
+                Release {
+                    after,
+                    ..release.clone()
+                },
+                timeout,
+            )
+            .await;
+        // From now on, an acquire can overtake this release.
+        if reply.is_err() && after == AfterRelease::Nothing {
+            releases.record_released(claim.value.token);
+        }
+        reply
+    };
+    let released = releases.release_now(release.after, send).await;
+    released.map_err(|(error, after)| releases.release_later(error, after, ttl, sender(server, claim)))
 }
 
 fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
     let owned = Arc::new((server.clone(), claim.clone()));
     move |after, timeout| {
         let owned = Arc::clone(&owned);
-        Box::pin(async move { owned.0.send_release(&owned.1, after, timeout).await })
+        Box::pin(async move { owned.0.send_release(&owned.1, Release::new(after), timeout).await })
     }
 }

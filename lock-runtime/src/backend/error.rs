@@ -39,6 +39,11 @@ impl BackendError {
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 
+    pub(super) fn overloaded() -> Self {
+        let reason = "the request was not sent, because the connection is overloaded; limit the number of concurrent calls, or give the server more capacity";
+        Self::new(BackendErrorKind::Overloaded, Applied::NotSent, reason)
+    }
+
     /// The server may have applied the request, and a retry may succeed.
     pub(crate) fn unknown(reason: impl Into<String>) -> Self {
         Self::new(BackendErrorKind::Transient, Applied::Unknown, reason)
@@ -90,6 +95,8 @@ pub(crate) enum BackendErrorKind {
     /// This manager has given up the lock, but the server has not confirmed the release yet. A
     /// retry may succeed.
     Releasing,
+    /// The connection has too many acquires in flight. A retry adds to the load.
+    Overloaded,
     /// The Redlock servers' votes were split between several claims. A retry may succeed.
     Split,
     /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but

@@ -9,7 +9,6 @@
 //! a backend, implement [`Backend`] in a new folder here and add its scheme to `url.rs`.
 
 mod admin;
-pub(crate) mod backlog;
 pub(crate) mod capabilities;
 mod claim;
 mod cleanup;
@@ -36,7 +35,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 pub(crate) use self::admin::Admin;
 #[cfg(feature = "cli-core")]
@@ -51,7 +50,7 @@ pub(crate) use self::error::{
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::schedule_store::{LastSuccess, NewSuccess, ScheduleStatus, ScheduleStore};
-pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};
+pub(crate) use self::subscription::{Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -68,13 +67,24 @@ pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
 pub(crate) enum Acquired {
     /// The claim holds the lock. `free_permits` is the number of semaphore permits still available,
     /// or 0 for other locks.
-    Granted { fences: Fences, free_permits: u32 },
-    /// Another claim holds the lock (`None` if the holder is unknown). The caller must use a new
-    /// claim for its next request.
-    Busy(Option<StoredLock>),
-    /// Another claim holds the lock, and this claim is in the backend's wait queue. The caller must
-    /// use the same claim for its next request.
-    Queued(Option<StoredLock>),
+    Granted {
+        fences: Fences,
+        free_permits: u32,
+    },
+    Refused(Refusal),
+    /// The lock has a cached result, which is `None` if it is longer than the request allows. The
+    /// claim has neither the lock nor a position.
+    Cached(Option<Arc<str>>),
+}
+
+/// The claim has none of its locks. If it asked for a position, and the backend has wait queues, it
+/// may have one now. Otherwise the caller must use a new claim for its next request.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Refusal {
+    /// Who is in the way, for each key that has refused the claim.
+    pub(crate) holders: Vec<StoredLock>,
+    /// The claim's arrival time on the server's clock, if other servers may need it.
+    pub(crate) arrival: Option<u64>,
 }
 
 impl Acquired {
@@ -84,6 +94,14 @@ impl Acquired {
             fences,
             free_permits: 0,
         }
+    }
+
+    /// The refusal of a claim with one key.
+    pub(crate) fn refused(holder: StoredLock) -> Self {
+        Self::Refused(Refusal {
+            holders: vec![holder],
+            arrival: None,
+        })
     }
 }
 
@@ -107,10 +125,13 @@ impl Fences {
 pub(crate) struct AcquireRequest {
     /// The ttl of the lease if this request gets the lock.
     pub(crate) ttl: Duration,
-    /// How long the caller has waited, which determines its place in the wait queue.
+    /// How long the caller has waited, which determines its place in the wait queue. Zero puts it
+    /// behind all waiters.
     pub(crate) waited: Duration,
     /// How long the caller waits for a held lock in total. Zero if it does not wait.
     pub(crate) max_wait: Duration,
+    /// For a call with `once`: the longest cached result, in bytes, that the reply may contain.
+    pub(crate) max_result_len: Option<usize>,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
@@ -121,6 +142,7 @@ impl AcquireRequest {
             ttl,
             waited: Duration::ZERO,
             max_wait: Duration::ZERO,
+            max_result_len: None,
             queue: None,
         }
     }
@@ -129,19 +151,13 @@ impl AcquireRequest {
     pub(crate) fn fences(&self) -> u64 {
         self.queue.map_or(1, |queue| queue.fences)
     }
-
-    /// Returns true if the claim has sent an earlier request, which may have put it in the wait
-    /// queue.
-    pub(crate) fn is_repeated(&self) -> bool {
-        self.queue.is_some_and(|queue| queue.request_number > 1)
-    }
 }
 
 /// The extra parameters of an acquire whose caller will wait if the lock is held. The claim then
 /// joins the server's wait queue, if the backend has one. A repeated request keeps its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueRequest {
-    /// 1 for the claim's first request, 2 for its second, and so on.
+    /// 1 for the claim's first request for a position, 2 for its second, and so on.
     pub(crate) request_number: u64,
     /// The number of fencing tokens to request, at least 1.
     pub(crate) fences: u64,
@@ -153,9 +169,13 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// The latency of the last request. The higher it is, the longer the server keeps a released
-    /// lock for this claim, so that a slow client has time to acquire it.
-    pub(crate) latency: Duration,
+    /// The [`Refusal::arrival`] of an earlier reply, so that all servers put claims in one order.
+    pub(crate) arrival: Option<u64>,
+    /// False if a refused claim gives up its positions on the keys that do not refuse it.
+    pub(crate) keeps_free_keys: bool,
+    /// The claim takes no lock, but gets a position on each key. The reply is a refusal, which may
+    /// name no holder. Only for backends that need several [steps](Backend::steps).
+    pub(crate) only_looks: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,6 +196,39 @@ pub(crate) enum AfterRelease {
     TakenFor(Duration),
 }
 
+#[derive(Clone)]
+pub(crate) struct Release {
+    pub(crate) after: AfterRelease,
+    pub(crate) successor: Option<Successor>,
+    /// Notified when the release has been written to the socket. A backend does that only if the
+    /// release needs no second request, and if no later acquire of this manager can overtake it.
+    pub(crate) written: Option<Arc<Notify>>,
+}
+
+impl Release {
+    pub(crate) const fn new(after: AfterRelease) -> Self {
+        Self {
+            after,
+            successor: None,
+            written: None,
+        }
+    }
+}
+
+/// An exclusive waiter of the releasing process. The release gives it a position, so that no
+/// younger call gets the lock before the waiter's own request arrives.
+#[derive(Clone)]
+pub(crate) struct Successor {
+    pub(crate) value: OwnerToken,
+    pub(crate) waited: Duration,
+    pub(crate) calls: u64,
+}
+
+impl Successor {
+    /// How long that position lasts. The waiter's request follows at once, unless it is not polled.
+    pub(crate) const POSITION_TTL: Duration = Duration::from_millis(250);
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Released {
     Done,
@@ -192,10 +245,18 @@ fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> 
     Ok(Deadline::after(&runtime.get().ok_or_else(runtime_ended)?, timeout))
 }
 
-/// Sorts claims by lock name, so that all callers acquire them in the same order.
-pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
-    claims.sort_unstable_by(|one, other| one.name().cmp(other.name()));
-    claims
+/// Waits until a connection has room for another acquire. Gives up after half of the remaining
+/// time, because a request that is sent later would probably time out, and then need a release.
+#[cfg(any(feature = "redis", feature = "postgres"))]
+async fn admit<'a>(
+    in_flight: &'a tokio::sync::Semaphore,
+    deadline: &Deadline,
+) -> BackendResult<tokio::sync::SemaphorePermit<'a>> {
+    if let Ok(permit) = in_flight.try_acquire() {
+        return Ok(permit);
+    }
+    let permit = deadline.within(deadline.left() / 2).limit(in_flight.acquire()).await;
+    permit.ok().and_then(Result::ok).ok_or_else(BackendError::overloaded)
 }
 
 /// The lock operations that every backend (Redis, PostgreSQL, memory, a `LockStore`) implements.
@@ -212,8 +273,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Grants the lock to `claim` unless another claim holds it. If `claim` already holds it, the
-    /// ttl is reset.
+    /// Grants the locks to `claim` if, on each of its keys, it fits together with the holders and
+    /// with all older waiters, and if those waiters still fit once it is counted. If `claim`
+    /// already holds the lock, the ttl is reset.
     ///
     /// After an error or a dropped future, retry with a new claim. The failed request may still
     /// have taken the lock, so the backend releases the old claim in the background.
@@ -227,7 +289,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Splits a multi-lock claim into parts that can each be acquired atomically. The order of the
     /// parts is the same for all callers.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
-        in_order(claim.parts().into_owned())
+        let mut steps = claim.parts().into_owned();
+        steps.sort_unstable_by(|one, other| one.name().cmp(other.name()));
+        steps
     }
 
     /// Makes `fence` the fencing token of `step`, which was granted for `ttl` with a smaller one. A
@@ -258,7 +322,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ///
     /// Returns within a second, unless the server is known to be slower. After a failure, the
     /// backend retries in the background until `ttl` has elapsed. Not cancel safe.
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released>;
+    fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released>;
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;
 
@@ -267,7 +331,4 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }
-
-    /// Closes the connections that run on the callers' runtimes. Called last in a shutdown.
-    fn close(&self) {}
 }

@@ -247,7 +247,8 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    pub(super) fn tasks(&self) -> &TaskTracker {
+    /// Returns the tracker of everything that a shutdown waits for.
+    pub(crate) fn tasks(&self) -> &TaskTracker {
         &self.0.tasks
     }
 
@@ -270,19 +271,10 @@ impl ReleaseRetries {
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
     }
 
-    /// Waits until all background releases have ended. Cancelling `last_call` cuts their retries
-    /// short: each release is sent one last time. Cancel safe.
-    pub(crate) async fn finish(&self, last_call: &CancellationToken) {
-        let tasks = &self.0.tasks;
-        tasks.close();
-        tokio::select! {
-            biased;
-            () = tasks.wait() => {}
-            () = last_call.cancelled() => {
-                self.0.last_call.cancel();
-                tasks.wait().await;
-            }
-        }
+    /// Cuts the retries short, because a shutdown is about to end: each release is sent one last
+    /// time.
+    pub(crate) fn last_call(&self) {
+        self.0.last_call.cancel();
     }
 }
 
@@ -366,6 +358,11 @@ mod tests {
         (runtime, ReleaseRetries::new(reference))
     }
 
+    async fn finish(retries: &ReleaseRetries) {
+        retries.tasks().close();
+        retries.tasks().wait().await;
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_release_is_repeated_until_a_reply_or_the_end_of_the_ttl() {
         let unsent = || (0, Err(Applied::No));
@@ -385,7 +382,7 @@ mod tests {
             let (sent, send) = server(replies);
             let reply = retries.release(AfterRelease::Nothing, ms(5_000), send).await;
             assert_eq!(reply.is_ok(), is_ok, "{reply:?}");
-            retries.finish(&CancellationToken::new()).await;
+            finish(&retries).await;
             assert_eq!(times(&sent), expected);
         }
     }
@@ -462,11 +459,10 @@ mod tests {
         let (_runtime, retries) = retries();
         let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
         retries.give_up(TTL, LateRequest::Possible, send);
-        let last_call = CancellationToken::new();
-        let finished = retries.finish(&last_call);
+        let finished = finish(&retries);
         tokio::pin!(finished);
         assert!(tokio::time::timeout(ms(2_000), &mut finished).await.is_err());
-        last_call.cancel();
+        retries.last_call();
         finished.await;
         assert_eq!(times(&sent), [0, 50, 150, 350, 750, 1_550, 2_000]);
     }

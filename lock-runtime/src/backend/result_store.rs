@@ -20,13 +20,11 @@ pub(crate) trait ResultStore: Send + Sync {
         timeout: Duration,
     ) -> BackendFuture<'a, bool>;
 
-    /// Returns the cached result for the lock `name`.
-    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
-
-    /// Like [`load`](Self::load), but has priority under overload, so that a call that already
-    /// holds the lock can finish.
-    fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        self.load(name, timeout)
+    /// Returns the cached result for the lock `name`. Only the CLI needs this method, because an
+    /// acquire returns the result.
+    #[cfg(feature = "cli-core")]
+    fn load<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Returns the time until the cached result for the lock `name` expires, or `None` if there is

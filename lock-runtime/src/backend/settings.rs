@@ -26,9 +26,6 @@ pub(crate) struct BackendSettings {
     /// Whether to leave a contended Redis lock free occasionally, so that polling clients of other
     /// libraries can acquire it. By default, this is on only if the namespace is empty.
     pub(crate) turns_for_pollers: Option<bool>,
-    /// True if the backend opens a separate connection on each of the application's tokio runtimes
-    /// that acquires locks.
-    pub(crate) runtime_connections: bool,
     /// True for the CLI's manager, which never acquires locks. Its server account may therefore
     /// have fewer permissions than an application needs.
     pub(crate) is_operator: bool,
@@ -47,10 +44,6 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // Default to false with `panic = "abort"`. Connecting on an application's tokio runtime
-            // panics if that runtime has no I/O driver, and the backend can catch the panic only if
-            // it unwinds.
-            runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,
         }

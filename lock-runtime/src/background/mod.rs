@@ -3,7 +3,6 @@
 
 pub(crate) mod backoff;
 pub(crate) mod clock;
-pub(crate) mod hedge;
 pub(crate) mod join_all;
 pub(crate) mod latency;
 pub(crate) mod log_throttle;

@@ -6,19 +6,17 @@
 use std::future::{Future, pending, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
-use tokio_util::task::TaskTracker;
+use tokio::task::{JoinHandle, unconstrained};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
-use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
@@ -27,9 +25,6 @@ use crate::background::timer::{DriverGuard, Timer, TimerKey};
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     pub(crate) latency: Latency,
-    /// Until this time, extra connection attempts run in parallel with one that hangs (see
-    /// `hedge.rs`). It is a [`BootInstant`], stored as nanoseconds.
-    hedge_until: AtomicU64,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
@@ -42,7 +37,6 @@ impl BackgroundRuntime {
         Self {
             clock,
             latency: Latency::default(),
-            hedge_until: AtomicU64::new(0),
             handle,
             wakers: Arc::default(),
             thread,
@@ -65,22 +59,18 @@ impl BackgroundRuntime {
         Arc::new(Self::new(self.handle.clone(), self.clock, None))
     }
 
-    /// Enables hedging until at least `until`: if a connection attempt hangs, another one starts in
-    /// parallel.
-    pub(crate) fn hedge_until(&self, until: BootInstant) {
-        self.hedge_until.fetch_max(until.as_nanos(), Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_hedging(&self) -> bool {
-        self.clock.now().as_nanos() <= self.hedge_until.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }
 
     pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> JoinHandle<F::Output> {
         self.handle.spawn(boxed(future))
+    }
+
+    /// Polls `future` on this runtime, so that it makes progress even if the caller is not polled.
+    /// Use this for a future that waits for a mutex. Dropping the returned future cancels it.
+    pub(crate) async fn run<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> Option<F::Output> {
+        AbortOnDropHandle::new(self.spawn(future)).await.ok()
     }
 
     /// Waits for `future` until `limit`. The timeout is driven by the background runtime, so it
@@ -263,54 +253,20 @@ impl RuntimeRef {
     }
 }
 
-/// A future that must run to completion. The caller polls it; if the caller drops it, the
-/// background runtime takes over.
-pub(crate) struct RunToEnd<T: Send + 'static> {
-    future: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
-    background: Arc<BackgroundRuntime>,
-    tasks: TaskTracker,
+/// Work that runs to its end, whether or not anybody waits for it.
+pub(crate) enum Task<T> {
+    Done(T),
+    Running(JoinHandle<T>),
 }
 
-impl<T: Send + 'static> RunToEnd<T> {
-    pub(crate) fn new(
-        background: &Arc<BackgroundRuntime>,
-        tasks: &TaskTracker,
-        future: impl Future<Output = T> + Send + 'static,
-    ) -> Self {
-        Self {
-            future: Some(Box::pin(future)),
-            background: Arc::clone(background),
-            tasks: tasks.clone(),
-        }
-    }
-}
-
-impl<T: Send + 'static> Future for RunToEnd<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let Some(future) = &mut self.future else {
-            // Reached only if the future is polled after completion.
-            return Poll::Pending;
-        };
-        let output = std::task::ready!(future.as_mut().poll(context));
-        self.future = None;
-        Poll::Ready(output)
-    }
-}
-
-impl<T: Send + 'static> Drop for RunToEnd<T> {
-    fn drop(&mut self) {
-        if let Some(future) = self.future.take() {
-            // Finish the future on the background thread, which dies with the process. While
-            // `in_progress` exists, the current thread delays its exit briefly, so that the process
-            // does not end before the future completes.
-            let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
-            let task = async move {
-                drop(future.await);
-                drop((in_progress, background));
-            };
-            self.background.spawn(self.tasks.track_future(task));
+impl<T> Task<T> {
+    /// Returns the output, or `None` if the task has panicked or its runtime has shut down.
+    pub(crate) async fn join(self) -> Option<T> {
+        match self {
+            Self::Done(output) => Some(output),
+            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
+            // budget is never refilled, so this could hang.
+            Self::Running(task) => unconstrained(task).await.ok(),
         }
     }
 }
@@ -318,8 +274,6 @@ impl<T: Send + 'static> Drop for RunToEnd<T> {
 #[cfg(test)]
 mod tests {
     use std::future::ready;
-
-    use futures_util::FutureExt;
 
     use super::*;
 
@@ -352,25 +306,5 @@ mod tests {
         assert!(futures_util::poll!(&mut waits).is_pending());
         runtime.stop();
         assert_eq!(waits.await, Err(Elapsed));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_dropped_future_runs_to_its_end_in_the_background() {
-        let background = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
-        let tasks = TaskTracker::new();
-        tasks.close();
-        for polled in [false, true] {
-            let (sender, mut ended) = tokio::sync::oneshot::channel();
-            let mut future = RunToEnd::new(&background, &tasks, async move {
-                tokio::time::sleep(ms(10)).await;
-                sender.send(()).unwrap();
-            });
-            assert!(!polled || (&mut future).now_or_never().is_none());
-            drop(future);
-            tasks.wait().await;
-            assert_eq!(ended.try_recv(), Ok(()));
-        }
-        RunToEnd::new(&background, &tasks, ready(())).await;
-        assert!(tasks.is_empty());
     }
 }

@@ -12,8 +12,6 @@ use crate::mutex::Mutex;
 
 /// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;
-/// The maximum length of [`TimerState::unsorted`]. A full list is sorted into `times`.
-const MAX_UNSORTED: usize = 1_024;
 
 /// A set of values, each with a time at which it is due. A value is a lease or the waker of a task.
 pub(crate) struct Timer<T> {
@@ -28,9 +26,6 @@ struct TimerState<T> {
     entries: Slab<Entry<T>>,
     /// The scheduled entries, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
-    /// New entries that are not in `times` yet. Inserting into `times` is deferred because, under
-    /// load, most entries are removed again almost immediately.
-    unsorted: Vec<TimerKey>,
     last_id: u64,
     /// When the driver task wakes next. Not updated when an entry is removed, to avoid extra
     /// wake-ups.
@@ -44,7 +39,6 @@ struct Entry<T> {
     id: u64,
     /// When the entry is due, or `NEVER` if it has fired and is not rescheduled yet.
     at: BootInstant,
-    is_sorted: bool,
     value: T,
 }
 
@@ -61,7 +55,6 @@ impl<T> Default for Timer<T> {
             state: Mutex::new(TimerState {
                 entries: Slab::new(),
                 times: BTreeSet::new(),
-                unsorted: Vec::new(),
                 last_id: 0,
                 next_wake: BootInstant::NEVER,
                 has_driver: false,
@@ -86,14 +79,10 @@ impl<T: Clone> Timer<T> {
         let value = make(key);
         state.entries.insert(Entry {
             id: key.id,
-            at,
-            is_sorted: false,
+            at: BootInstant::NEVER,
             value,
         });
-        if state.unsorted.len() == MAX_UNSORTED {
-            state.sort();
-        }
-        state.unsorted.push(key);
+        state.move_to(key, at);
         self.wake_if_earlier(&mut state, at);
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
@@ -126,9 +115,7 @@ impl<T: Clone> Timer<T> {
         let mut state = self.state.lock();
         state.entry(key)?;
         let entry = state.entries.try_remove(key.index)?;
-        if entry.is_sorted {
-            state.times.remove(&(entry.at, key));
-        }
+        state.times.remove(&(entry.at, key));
         if state.entries.is_empty() && state.entries.capacity() > KEPT_CAPACITY {
             state.entries = Slab::new();
         }
@@ -150,7 +137,6 @@ impl<T: Clone> Timer<T> {
     /// are not returned again until [`update`](Self::update) gives them a new due time.
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
         let mut state = self.state.lock();
-        state.sort();
         let mut due = Vec::new();
         while let Some(&(at, key)) = state.times.first()
             && at <= now
@@ -168,7 +154,6 @@ impl<T: Clone> Timer<T> {
     /// first entry, unless an earlier wake-up is already planned and still lies in the future.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state.lock();
-        state.sort();
         let first = state.times.first().map_or(BootInstant::NEVER, |(at, _)| *at);
         state.next_wake = if state.next_wake > now {
             first.min(state.next_wake)
@@ -202,17 +187,8 @@ impl<T: Clone> Timer<T> {
 }
 
 impl<T> TimerState<T> {
-    fn sort(&mut self) {
-        while let Some(key) = self.unsorted.pop() {
-            if let Some(at) = self.entry(key).map(|entry| entry.at) {
-                self.move_to(key, at);
-            }
-        }
-    }
-
     fn move_to(&mut self, key: TimerKey, at: BootInstant) -> Option<&mut Entry<T>> {
         let entry = self.entry(key)?;
-        entry.is_sorted = true;
         let before = std::mem::replace(&mut entry.at, at);
         self.times.remove(&(before, key));
         if at != BootInstant::NEVER {
@@ -333,8 +309,7 @@ mod tests {
     #[test]
     fn entries_are_due_in_the_order_of_their_times() {
         let timer = Timer::default();
-        // The first of them are sorted by an insert, and the last ones by `take_due`.
-        for seconds in [3, 1].into_iter().chain([4; MAX_UNSORTED]).chain([2, 4]) {
+        for seconds in [3, 1, 4, 2, 4] {
             insert(&timer, seconds);
         }
         assert_eq!(timer.take_due(at(3)), [1, 2, 3]);

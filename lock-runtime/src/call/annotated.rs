@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::acquire::PendingAcquire;
 use crate::backend::BoxFuture;
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template};
 use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
@@ -14,7 +13,7 @@ use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, BodyEnd, LossWatch, release_to_await, wait_released};
-use crate::manager::LockManager;
+use crate::manager::{LockManager, PendingAcquire, Precondition};
 use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
@@ -211,7 +210,7 @@ impl<R> Call<R> {
             BodyEnd::Lost(reason) => self.lost(reason),
             BodyEnd::Finished | BodyEnd::Refused => None,
         };
-        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
+        let pending = self.handle.as_mut().and_then(LeaseHandle::end_call);
         let awaited = release_to_await(pending, end);
         if let Some(error) = lost {
             *output = Poll::Ready((self.returns.refused)(error));
@@ -259,7 +258,10 @@ impl<R> Call<R> {
 
     /// Acquires the lock. Dropping this `Call` releases it.
     #[cfg(feature = "queue")]
-    pub(crate) async fn acquire(&mut self) -> Result<(), LockError> {
+    pub(crate) async fn acquire(&mut self, precondition: Option<Precondition>) -> Result<(), LockError> {
+        if let CallPhase::NotStarted { key, manager, rare } = std::mem::replace(&mut self.phase, CallPhase::Done) {
+            self.start(key, manager, rare, precondition)?;
+        }
         poll_fn(|context| self.poll_acquire(context)).await
     }
 
@@ -287,12 +289,18 @@ impl<R> Call<R> {
         if let CallPhase::Acquiring(acquiring) = &mut self.phase {
             let outcome = ready!(acquiring.as_mut().poll(context));
             self.phase = CallPhase::Running(LossWatch::New);
-            self.handle = Some(outcome?);
+            let handle = self.handle.insert(outcome?);
+            if self.options.compensates {
+                handle.await_compensation();
+            }
             // The lease may have expired between the grant and this poll.
             return Poll::Ready(self.ensure_held());
         }
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
-            CallPhase::NotStarted { key, manager, rare } => self.start(key, manager, rare, context),
+            CallPhase::NotStarted { key, manager, rare } => {
+                self.start(key, manager, rare, None)?;
+                self.poll_acquire(context)
+            }
             _ => Poll::Ready(Err(no_key())),
         }
     }
@@ -302,18 +310,18 @@ impl<R> Call<R> {
         key: Template,
         manager: Option<Arc<dyn AnyManager>>,
         rare: Option<Box<RareParts>>,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<(), LockError>> {
+        precondition: Option<Precondition>,
+    ) -> Result<(), LockError> {
         let (key, manager) = find_manager(key, manager)?;
         self.phase = CallPhase::Acquiring(match rare {
-            None => manager.acquire(key, self.options),
-            Some(rare) if rare.keys.is_empty() => manager.acquire(key, &rare.options),
+            None => manager.acquire_if(key.into(), self.options, precondition),
+            Some(rare) if rare.keys.is_empty() => manager.acquire_if(key.into(), &rare.options, precondition),
             Some(mut rare) => {
                 rare.keys.push(key);
-                manager.acquire(std::mem::take(&mut rare.keys), &rare.options)
+                manager.acquire_if(std::mem::take(&mut rare.keys).into(), &rare.options, precondition)
             }
         });
-        self.poll_acquire(context)
+        Ok(())
     }
 
     pub(crate) fn ensure_held(&self) -> Result<(), LockError> {
@@ -390,7 +398,7 @@ impl<R> Call<R> {
         outcome: BodyOutcome<R>,
         output: impl FnOnce(BodyOutcome<R>) -> T,
     ) -> impl Future<Output = T> {
-        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
+        let pending = self.handle.as_mut().and_then(LeaseHandle::end_call);
         let mut released =
             release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
         let mut rest = Some((outcome, output));

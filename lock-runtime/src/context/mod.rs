@@ -1,8 +1,6 @@
 //! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
 pub(crate) mod outage_log;
-#[cfg(feature = "once")]
-mod result_waiters;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,17 +8,18 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use uuid::Uuid;
 
-use crate::backend::{Backend, Capabilities};
+use crate::backend::{Backend, Capabilities, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
 use crate::error::LockError;
-use crate::holder::{OpenTie, token_of};
-use crate::key::Key;
+use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
+use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
-use crate::telemetry;
+use crate::telemetry::{self, Telemetry};
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,10 +46,10 @@ pub(crate) struct ManagerContext {
     /// Whether leases are handed off to the next waiter in this process, without a request to the
     /// backend.
     pub(crate) hand_off: bool,
+    /// Whether every call waits for the reply to its release.
+    pub(crate) wait_for_release: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
-    #[cfg(feature = "once")]
-    pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     differing_permits: Mutex<LogThrottle>,
@@ -61,29 +60,25 @@ pub(crate) struct ManagerContext {
     logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
-    /// Cancelled when a shutdown's grace period ends.
-    pub(crate) grace_over: CancellationToken,
-    /// Cancelled shortly before a shutdown ends. Background releases then make one last attempt and
-    /// stop retrying.
-    pub(crate) last_deletion: CancellationToken,
-    pub(crate) pending_acquires: TaskTracker,
-    /// Counts the leases that are not yet lost or released. Closed when a shutdown begins.
+    /// Counts the leases that are not yet lost or released, which a shutdown's grace period waits
+    /// for. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
-    /// Counts the leases whose release has not started. Closed when a shutdown's grace period ends.
-    pub(crate) unreleased_leases: TaskTracker,
-    pub(crate) releases: TaskTracker,
+    /// Counts everything that a shutdown waits for after its grace period: calls, leases,
+    /// compensations, requests and retries. Closed when the grace period ends.
+    pub(crate) tasks: TaskTracker,
 }
 
 impl ManagerContext {
     pub(crate) fn new(backend: Arc<dyn Backend>, namespace: String, owner: &str) -> Self {
+        let capabilities = Arc::clone(&backend).capabilities(&namespace);
         Self {
             redact_keys: false,
             hand_off: true,
+            wait_for_release: false,
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
-            #[cfg(feature = "once")]
-            result_waiters: result_waiters::ResultWaiters::default(),
-            capabilities: Arc::clone(&backend).capabilities(&namespace),
+            tasks: capabilities.releases.tasks().clone(),
+            capabilities,
             backend,
             namespace,
             owner: owner.into(),
@@ -95,12 +90,7 @@ impl ManagerContext {
             cancelled_bodies: Mutex::default(),
             logged_ties: Mutex::default(),
             shutdown_started: CancellationToken::new(),
-            grace_over: CancellationToken::new(),
-            last_deletion: CancellationToken::new(),
-            pending_acquires: TaskTracker::new(),
             held_leases: TaskTracker::new(),
-            unreleased_leases: TaskTracker::new(),
-            releases: TaskTracker::new(),
         }
     }
 
@@ -109,23 +99,47 @@ impl ManagerContext {
     pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
         match caller {
             Caller::Outside => self.held_leases.is_closed(),
-            Caller::InBody => self.unreleased_leases.is_closed(),
+            Caller::InBody => self.tasks.is_closed(),
         }
     }
 
-    /// Resolves once a shutdown bars `caller` from acquiring locks. Cancel safe.
-    pub(crate) async fn closed_to(&self, caller: Caller) {
-        match caller {
-            Caller::Outside => self.shutdown_started.cancelled().await,
-            Caller::InBody => self.grace_over.cancelled().await,
-        }
+    /// Creates a claim for a new lease.
+    pub(crate) fn new_claim(&self, keys: Keys, options: &ResolvedOptions) -> Claim {
+        let mut claim = Claim::new(keys, &self.owner, options.site.function);
+        (claim.value.long_hold, claim.value.mode) = (LongHold::label(&options.lease), options.mode);
+        claim
     }
 
-    /// Logs, with rate limiting, that two callers of one lock use different numbers of semaphore
-    /// permits.
-    pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
-        if self.differing_permits.lock().is_due(now) {
-            telemetry::permits_differ(key, self.redact_keys, permits, others);
+    /// Creates a claim for a random key, to test whether the server grants locks.
+    pub(crate) fn probe_claim(&self) -> Claim {
+        let mut key = Key::from(format!("{RESERVED_PREFIX}probe:{}", Uuid::new_v4()));
+        key.set_namespace(&self.namespace);
+        Claim::new(key.into(), &self.owner, "probe")
+    }
+
+    /// Warns, with rate limiting, if the reason for a refusal may be a mistake.
+    pub(crate) fn report_refusal(
+        &self,
+        now: BootInstant,
+        key: &Key,
+        holder: &StoredLock,
+        options: &ResolvedOptions,
+        telemetry: &Telemetry,
+    ) {
+        // Callers should agree on the number of permits, unless a deploy is changing it.
+        if let LockMode::Permits(own) = options.mode
+            && let Some(theirs) = permits_of(&holder.value).filter(|theirs| *theirs != own)
+            && self.differing_permits.lock().is_due(now)
+        {
+            telemetry::permits_differ(key, self.redact_keys, own, theirs);
+        }
+        // The caller may be blocking itself with its own tied transaction. A call that does not
+        // wait has returned before the tie's grace is over, so it warns at once.
+        if let Some(tie) = &holder.tie
+            && (tie.grace_left().is_none() || (options.wait.holder.is_none() && tie.owner() == &*self.owner))
+            && self.must_report_tie(now, tie)
+        {
+            telemetry.blocked_by_tie(key, tie);
         }
     }
 
@@ -143,7 +157,7 @@ impl ManagerContext {
 
     /// Returns true if the rate limit allows a warning that the transaction `tie` blocks a lock
     /// call.
-    pub(crate) fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
+    fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
         let token = token_of(&tie.value);
         let mut logged = self.logged_ties.lock();
         logged.retain(|_, at| now.since(*at) < OPEN_TIE_LOG_INTERVAL);
@@ -155,7 +169,11 @@ impl ManagerContext {
     }
 
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
-        let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
+        let mut resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
+        resolved.lease.may_return_early &= !self.wait_for_release;
+        if resolved.mode == LockMode::Permits(1) && !self.capabilities.has_shared_holders {
+            resolved.mode = LockMode::Exclusive;
+        }
         if resolved.mode != LockMode::Exclusive {
             self.capabilities.require_shared_holders(key)?;
         }

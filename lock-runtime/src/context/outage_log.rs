@@ -2,16 +2,25 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tracing::field::display;
 use tracing::warn;
 
+use crate::backend::{BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::ManagerContext;
 use crate::key::Key;
 use crate::mutex::Mutex;
 use crate::telemetry::{Telemetry, millis, shown};
+
+/// Acquires must keep failing for this long before an outage is reported. A brief failure is
+/// normal, because servers and proxies close idle connections.
+const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
+/// If a single acquire takes this long to fail, an outage is reported at once. Replacing a dead
+/// connection takes less time.
+const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Outage {
@@ -144,5 +153,34 @@ impl Drop for FailureGuard {
     fn drop(&mut self) {
         let count = self.context.outage.count(self.operation);
         count.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Counts a call as failing from its first failed request until it gets a reply.
+#[derive(Default)]
+pub(crate) struct FailingAcquire(Option<(BootInstant, FailureGuard)>);
+
+impl FailingAcquire {
+    /// Records how a request ended, and logs the start or the end of an outage.
+    pub(crate) fn record<T>(
+        &mut self,
+        context: &Arc<ManagerContext>,
+        key: &Key,
+        reply: &BackendResult<T>,
+        sent: BootInstant,
+        replied: BootInstant,
+    ) {
+        let Err(failure) = reply else {
+            self.0 = None;
+            return context.backend_replied(replied, &Telemetry::DISABLED);
+        };
+        if failure.kind.is_final() || failure.kind == BackendErrorKind::Split {
+            return;
+        }
+        let begin = || (replied, FailureGuard::new(context, FailingOperation::Acquire));
+        let (since, _) = self.0.get_or_insert_with(begin);
+        if replied.since(*since) >= SHORTEST_OUTAGE || replied.since(sent) >= LONG_SILENCE {
+            context.backend_failed(replied, &Telemetry::DISABLED, Some(key), &failure.reason);
+        }
     }
 }

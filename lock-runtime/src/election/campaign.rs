@@ -46,15 +46,16 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if [`wait`](Self::wait), [`shared`](Self::shared),
-    ///   [`permits`](Self::permits) or [`continue_when_lost`](Self::continue_when_lost) is set.
-    ///   They do not apply to leader election.
+    ///   [`permits`](Self::permits) above 1 or [`continue_when_lost`](Self::continue_when_lost) is
+    ///   set. They do not apply to leader election.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`] and
     ///   [`LockError::ShutDown`], as for [`acquire`](Self::acquire).
     ///
     /// Later errors of the backend are logged as warnings, and the campaign retries.
     pub fn campaign(self) -> Result<Leadership, LockError> {
         let (manager, keys, options) = self.without_result()?;
-        let options = options.lead(keys.first())?;
+        let mut options = options.lead(keys.first())?;
+        options.permits.take_if(|permits| *permits == 1);
         if options.shared || options.permits > Some(1) {
             let option = if options.shared { "shared" } else { "permits" };
             let reason = format!("a campaign elects a single leader; remove `{option}`");

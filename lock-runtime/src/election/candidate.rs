@@ -14,7 +14,7 @@ use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, Caller};
+use crate::options::CallOptions;
 use crate::telemetry;
 
 /// The range of the delay before a retry, after a request has failed, for example with
@@ -79,7 +79,7 @@ impl Candidate {
 pub(super) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
     tokio::select! {
         biased;
-        () = unconstrained(context.closed_to(Caller::Outside)) => None,
+        () = unconstrained(context.shutdown_started.cancelled()) => None,
         output = future => Some(output),
     }
 }

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use tokio::task::unconstrained;
 use uuid::Uuid;
 
-use crate::background::runtime::BackgroundRuntime;
+use crate::backend::{Claim, Successor};
+use crate::background::clock::BootInstant;
+use crate::background::runtime::{BackgroundRuntime, Task, boxed};
 use crate::context::ManagerContext;
-use crate::error::LostReason;
 use crate::fence::Fence;
-use crate::lease::release::{self, PendingRelease, ReleaseOutcome};
+use crate::lease::releases_in_flight::ReleasesInFlight;
 use crate::lease::renewal;
-use crate::lease::state::LeaseInner;
+use crate::lease::state::{HandOffBudget, LeaseInner};
 use crate::lease::timer::LeaseTimer;
-use crate::telemetry::metrics::HoldEnd;
 
 // This struct lives in an `Arc`, whose reference count changes with every locked call. The
 // alignment puts the fields on a different cache line, so those writes do not slow down threads
@@ -21,16 +23,20 @@ use crate::telemetry::metrics::HoldEnd;
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
     pub(crate) background: Arc<BackgroundRuntime>,
-    timer: Arc<LeaseTimer>,
-    next_holder: Arc<dyn HandOff>,
+    pub(super) timer: Arc<LeaseTimer>,
+    pub(crate) releases: Arc<ReleasesInFlight>,
+    pub(super) waiters: Arc<dyn Waiters>,
 }
 
-/// Finds the next holder of a lease among the waiters of this process.
-pub(crate) trait HandOff: Send + Sync {
-    /// Hands the lease off to the next waiter. Returns false if there was no hand-off, in which
-    /// case the lease must be released on the server. Always returns false if `loss` is `Some`,
-    /// which means that the lease is or may be lost.
-    fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
+/// The calls of this process that wait for a lock.
+pub(crate) trait Waiters: Send + Sync {
+    /// Hands the lease off to the next waiter. Returns false if it must be released on the server.
+    fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool;
+
+    /// Wakes the waiters for which the release of a claim with one key makes room. Call it just
+    /// before that release is sent, so that their requests follow it. Returns the next exclusive
+    /// waiter if the release must give it a position.
+    fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor>;
 }
 
 impl Drop for ActiveLeases {
@@ -45,14 +51,27 @@ impl ActiveLeases {
     pub(crate) fn new(
         context: Arc<ManagerContext>,
         background: Arc<BackgroundRuntime>,
-        next_holder: Arc<dyn HandOff>,
+        waiters: Arc<dyn Waiters>,
     ) -> Self {
         Self {
             context,
             background,
             timer: Arc::default(),
-            next_holder,
+            releases: Arc::default(),
+            waiters,
         }
+    }
+
+    /// Starts a request on the background thread, where no caller can delay it. A shutdown waits
+    /// for it. The in-memory backend replies at once, so its requests need no thread.
+    pub(crate) fn start<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Task<T> {
+        let mut request = boxed(self.context.tasks.track_future(request));
+        if self.context.capabilities.is_in_process
+            && let Some(output) = unconstrained(&mut request).now_or_never()
+        {
+            return Task::Done(output);
+        }
+        Task::Running(self.background.handle().spawn(request))
     }
 
     /// Starts to renew the lease, and to watch its deadline.
@@ -91,33 +110,5 @@ impl ActiveLeases {
     pub(crate) fn stop(&self) {
         self.timer.inner.stop();
         self.background.stop();
-    }
-
-    /// Releases the lease or hands it off to the next waiter. Returns `None` if it was already
-    /// released.
-    pub(crate) fn release(self: &Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
-        if !lease.start_release() {
-            return None;
-        }
-        self.timer.remove(lease);
-        // `start_release` has checked the deadline.
-        let lost = lease.recorded_loss();
-        // If the backend may have lost its data since it last confirmed this lease, tell `hand_off`
-        // that the lease is `Missing`. The next waiter then does not receive a lock that may no
-        // longer exist.
-        let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
-        let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
-            storing
-        } else if self.next_holder.hand_off(lease, self, loss) {
-            PendingRelease::Done(ReleaseOutcome::Released)
-        } else {
-            release::start(lease, &self.background, lost)
-        };
-        lease.release_started();
-        let held = || lease.held_until_release();
-        lease.metrics.released(held, end, lost);
-        // Log last, so that a panic in the tracing subscriber cannot prevent the release.
-        lease.telemetry.released(lease.key(), held, lost);
-        Some(pending)
     }
 }

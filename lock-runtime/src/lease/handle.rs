@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
 use crate::background::clock::BootInstant;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::release::{self, PendingRelease};
+use crate::lease::release::{self, PendingRelease, Until};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::options::{ResolvedOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
@@ -23,6 +25,8 @@ pub(crate) struct LeaseHandle {
     /// Keeps the enclosing `shield(…)` future running if its caller drops it. Held from the start
     /// of the body until `compensate` has finished.
     shield: Option<ShieldToken>,
+    /// Makes a shutdown wait for `compensate`, which runs after the release.
+    compensation: Option<TaskTrackerToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,17 +43,17 @@ enum HandleKind {
 /// [`ActiveLeases`] as a trait object, to save compile time. With the concrete type, the compiler
 /// checks all of its fields for `Send` in each annotated function.
 trait AnyActiveLeases: Send + Sync {
-    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
+    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd, until: Until) -> Option<PendingRelease>;
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
 }
 
 impl AnyActiveLeases for ActiveLeases {
-    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
-        Self::release(&self, lease, end)
+    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd, until: Until) -> Option<PendingRelease> {
+        Self::release(&self, lease, end, until)
     }
 
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
-        release::start_storing(lease, &self.background)
+        release::start_storing(self, lease)
     }
 }
 
@@ -60,6 +64,7 @@ impl LeaseHandle {
             active_leases,
             kind: HandleKind::First,
             shield: None,
+            compensation: None,
         }
     }
 
@@ -114,10 +119,26 @@ impl LeaseHandle {
     /// call is cached even if other handles keep the lease. Returns `None` if there is no request
     /// to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
-        self.release_after(HoldEnd::Completed)
+        self.release_after(HoldEnd::Completed, Until::Answered)
     }
 
-    fn release_after(&mut self, end: HoldEnd) -> Option<PendingRelease> {
+    /// Like [`release`](Self::release), for a call whose body has ended. It has no use for the
+    /// reply, so it may not have to wait for it.
+    pub(crate) fn end_call(&mut self) -> Option<PendingRelease> {
+        let until = if self.inner().options.may_return_early {
+            Until::Written
+        } else {
+            Until::Answered
+        };
+        self.release_after(HoldEnd::Completed, until)
+    }
+
+    /// Makes a shutdown wait until this handle is dropped.
+    pub(crate) fn await_compensation(&mut self) {
+        self.compensation = Some(self.inner().context.tasks.token());
+    }
+
+    fn release_after(&mut self, end: HoldEnd, until: Until) -> Option<PendingRelease> {
         let kind = std::mem::replace(&mut self.kind, HandleKind::Released);
         if kind == HandleKind::Released {
             return None;
@@ -128,7 +149,7 @@ impl LeaseHandle {
         let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {
-            Arc::clone(&self.active_leases).release(&lease, end)
+            Arc::clone(&self.active_leases).release(&lease, end, until)
         } else if kind == HandleKind::Running {
             self.active_leases.store_result(&lease)
         } else {
@@ -151,6 +172,7 @@ impl Clone for LeaseHandle {
             active_leases: Arc::clone(&self.active_leases),
             kind,
             shield: None,
+            compensation: None,
         }
     }
 }
@@ -160,7 +182,7 @@ impl Drop for LeaseHandle {
         let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
         // After a normal return, the handle is already released and this does nothing. After a
         // cancellation or a panic, this starts the release, which continues in the background.
-        drop(self.release_after(HoldEnd::of_drop()));
+        drop(self.release_after(HoldEnd::of_drop(), Until::Answered));
         let lease = self.inner();
         let function = lease.options.function;
         if is_cancelled

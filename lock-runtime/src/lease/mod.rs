@@ -5,6 +5,7 @@ pub(crate) mod active_leases;
 pub(crate) mod handle;
 pub(crate) mod reentrancy;
 pub(crate) mod release;
+pub(crate) mod releases_in_flight;
 pub(crate) mod renewal;
 pub(crate) mod run;
 pub(crate) mod state;

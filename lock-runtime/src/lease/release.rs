@@ -1,20 +1,22 @@
 //! Releases a lease. The backend retries a failed release.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::Notify;
 use tokio::task::unconstrained;
-use tokio_util::sync::CancellationToken;
 
-use crate::backend::{AfterRelease, BackendError, BackendFuture, Claim, Released, runtime_ended};
+use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, Released, runtime_ended};
 use crate::background::join_all::join_all;
-use crate::background::latency::STALL_TIMEOUT;
-use crate::background::runtime::{BackgroundRuntime, RunToEnd};
-use crate::context::ManagerContext;
+use crate::background::runtime::Task;
+use crate::background::thread_exit;
 use crate::error::LostReason;
+use crate::key::Keys;
+use crate::lease::active_leases::ActiveLeases;
+use crate::lease::renewal::explain_loss;
 use crate::lease::state::LeaseInner;
+use crate::options::Caller;
+use crate::telemetry::metrics::HoldEnd;
 
 /// A lock held for this long is likely to have waiters.
 const LONG_HOLD: Duration = Duration::from_millis(100);
@@ -30,81 +32,153 @@ pub(crate) enum ReleaseOutcome {
     Failed(BackendError),
 }
 
-/// A running or finished release. If the caller drops it, the release continues in the background.
-pub(crate) enum PendingRelease {
-    Done(ReleaseOutcome),
-    Running(RunToEnd<ReleaseOutcome>),
+/// How long a caller waits for its release.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Until {
+    Answered,
+    /// Until the release is written to the socket. If the backend cannot promise that the release
+    /// then needs no second request, until it is answered.
+    Written,
+}
+
+/// A running or finished release. It does not depend on this value, or on the caller's executor.
+pub(crate) struct PendingRelease {
+    task: Task<ReleaseOutcome>,
+    /// One for each key. Empty if the caller waits for the reply.
+    written: Vec<Arc<Notify>>,
 }
 
 impl PendingRelease {
-    /// Waits until the release finishes. The wait is limited to one second, or to one second plus
-    /// one ttl if a result is being cached. Cancel safe.
+    fn handed_off() -> Self {
+        Self::until_answered(Task::Done(ReleaseOutcome::Released))
+    }
+
+    fn until_answered(task: Task<ReleaseOutcome>) -> Self {
+        let written = Vec::new();
+        Self { task, written }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        matches!(self.task, Task::Done(_))
+    }
+
+    /// Waits for the release. The wait is limited to one second, or to one second plus one ttl if a
+    /// result is being cached. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
-        match self {
-            Self::Done(outcome) => outcome,
-            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
-            // budget is never refilled, so the release could hang.
-            Self::Running(release) => unconstrained(release).await,
+        let written = async {
+            for key in &self.written {
+                unconstrained(key.notified()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = self.task.join() => outcome.unwrap_or_else(|| ReleaseOutcome::Failed(runtime_ended())),
+            () = written, if !self.written.is_empty() => ReleaseOutcome::Released,
         }
     }
 }
 
-/// Starts the release of a lease after its last handle has ended. `lost` is the reason if the lease
-/// was already lost.
-pub(crate) fn start(
-    lease: &Arc<LeaseInner>,
-    background: &Arc<BackgroundRuntime>,
-    lost: Option<LostReason>,
-) -> PendingRelease {
-    let token = lease.context.releases.token();
-    let is_awaited = lease.context.hand_off
-        && release_confirmed(lease).is_some()
-        && lease
-            .hand_offs
-            .as_ref()
-            .is_some_and(|budget| !budget.follows_other_process);
-    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
-    let release = async move {
-        let outcome = release(&lease, &owned, lost).await;
-        drop(token);
-        outcome
-    };
-    if !is_awaited {
-        return PendingRelease::Running(RunToEnd::new(background, releases, release));
+impl ActiveLeases {
+    /// Releases the lease or hands it off to the next waiter. Returns `None` if it was already
+    /// released.
+    pub(crate) fn release(
+        self: &Arc<Self>,
+        lease: &Arc<LeaseInner>,
+        end: HoldEnd,
+        until: Until,
+    ) -> Option<PendingRelease> {
+        if !lease.start_release() {
+            return None;
+        }
+        self.timer.remove(lease);
+        // `start_release` has checked the deadline.
+        let lost = lease.recorded_loss();
+        // The next waiter must not get a lock that may no longer exist.
+        let may_hand_off = lost.is_none()
+            && lease.options.hold_at_least.is_none()
+            && !self.context.is_closed_to(Caller::Outside)
+            && !self.timer.may_be_lost(lease);
+        let pending = match lease.hand_offs.as_deref().filter(|_| may_hand_off) {
+            Some(budget) if self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
+            _ => start(self, lease, lost, until),
+        };
+        lease.release_started();
+        let held = || lease.held_until_release();
+        lease.metrics.released(held, end, lost);
+        // Log last, so that a panic in the tracing subscriber cannot prevent the release.
+        lease.telemetry.released(lease.key(), held, lost);
+        Some(pending)
     }
-    // The release probably passes the lock to this process, whose acquire task then waits for this
-    // reply. Read it on that task's thread, which saves two thread switches. When another process
-    // is next, nobody waits for the reply, and the switch to that thread only delays the request.
-    let (sender, outcome) = oneshot::channel();
-    drop(RunToEnd::new(background, releases, async {
-        drop(sender.send(release.await))
-    }));
-    let outcome = async {
-        outcome
-            .await
-            .unwrap_or_else(|_| ReleaseOutcome::Failed(runtime_ended()))
-    };
-    PendingRelease::Running(RunToEnd::new(background, releases, outcome))
 }
 
-/// Like [`start`], but also caches the body's result. Returns `None` if there is no result to
-/// cache.
-#[cfg(feature = "once")]
-pub(crate) fn start_with_result(
+/// Starts the release of a lease after its last handle has ended, and caches its result if it has
+/// one. `lost` is the reason if the lease was already lost.
+fn start(
+    leases: &Arc<ActiveLeases>,
     lease: &Arc<LeaseInner>,
-    background: &Arc<BackgroundRuntime>,
     lost: Option<LostReason>,
-) -> Option<PendingRelease> {
+    until: Until,
+) -> PendingRelease {
+    #[cfg(feature = "once")]
+    if let Some(task) = start_with_result(leases, lease, lost) {
+        return PendingRelease::until_answered(task);
+    }
+    let keys = lease.claim.keys.all().iter().filter(|_| until == Until::Written);
+    let written: Vec<_> = keys.map(|_| Arc::default()).collect();
+    let (owned, keys) = (
+        (Arc::clone(leases), Arc::clone(lease), written.clone()),
+        &lease.claim.keys,
+    );
+    let task = start_for(leases, keys, async move {
+        release(&owned.0, &owned.1, lost, &owned.2).await
+    });
+    PendingRelease { task, written }
+}
+
+/// Gives up a claim that has no lease: releases its locks, and removes its positions.
+pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
+    let (owned, keys) = (Arc::clone(leases), claim.keys.clone());
+    // The backend retries a release that fails.
+    let release = async move { drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl, &[]).await) };
+    drop(start_for(leases, &keys, release));
+}
+
+/// Starts a task that releases `keys`. Later calls for these keys know about it, and this thread
+/// delays its exit for it, because the background thread dies with the process.
+fn start_for<T: Send + 'static>(
+    leases: &ActiveLeases,
+    keys: &Keys,
+    release: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    if leases.context.capabilities.is_in_process {
+        return leases.start(release);
+    }
+    let guards = (leases.releases.begin(keys), thread_exit::begin_release());
+    leases.start(async move {
+        let output = release.await;
+        drop(guards);
+        output
+    })
+}
+
+/// Returns `None` if there is no result to cache.
+#[cfg(feature = "once")]
+fn start_with_result(
+    leases: &Arc<ActiveLeases>,
+    lease: &Arc<LeaseInner>,
+    lost: Option<LostReason>,
+) -> Option<Task<ReleaseOutcome>> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // Take a token from `held_leases` as well as from `releases`. A shutdown waits for
-    // `held_leases` during its whole grace period, but only briefly for `releases`. The extra token
-    // gives the result more time to be cached.
-    let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
-    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
-    let release = async move {
+    // Gives the result a shutdown's whole grace period to be cached.
+    let held = lease.context.held_leases.token();
+    let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
+    Some(start_for(leases, keys, async move {
+        // This release gives no successor a position, because the next waiter probably only wants
+        // the result.
+        drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
         let stored = match lost {
-            None => store_result(&lease, &result, true, &owned).await,
+            None => store_result(&lease, &result, true, &owned.background).await,
             Some(_) => Ok(false),
         };
         let outcome = if let Ok(true) = stored {
@@ -112,39 +186,28 @@ pub(crate) fn start_with_result(
         } else {
             let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
             lease.telemetry.not_cached(lease.key(), &reason);
-            release(&lease, &owned, lost).await
+            release(&owned, &lease, lost, &[]).await
         };
-        drop((tokens, released));
+        drop((held, released));
         outcome
-    };
-    Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
+    }))
 }
 
 /// Caches the body's result without releasing the lease, which a re-entrant guard still holds.
 /// Returns `None` if there is no result.
 #[cfg(feature = "once")]
-pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
+pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
-    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
-    let store = async move {
+    let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
+    Some(PendingRelease::until_answered(start_for(leases, keys, async move {
         // Ignore a failure here: the final release stores the result again, and reports failures.
-        drop(store_result(&lease, &result, false, &owned).await);
+        drop(store_result(&lease, &result, false, &background).await);
         ReleaseOutcome::Released
-    };
-    Some(PendingRelease::Running(RunToEnd::new(background, releases, store)))
+    })))
 }
 
 #[cfg(not(feature = "once"))]
-pub(crate) fn start_storing(_: &LeaseInner, _: &BackgroundRuntime) -> Option<PendingRelease> {
-    None
-}
-
-#[cfg(not(feature = "once"))]
-pub(crate) fn start_with_result(
-    _: &LeaseInner,
-    _: &BackgroundRuntime,
-    _: Option<LostReason>,
-) -> Option<PendingRelease> {
+pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingRelease> {
     None
 }
 
@@ -155,16 +218,16 @@ async fn store_result(
     lease: &LeaseInner,
     result: &crate::cached_result::NewResult,
     must_release: bool,
-    background: &Arc<BackgroundRuntime>,
+    background: &Arc<crate::background::runtime::BackgroundRuntime>,
 ) -> Result<bool, BackendError> {
-    let (backend, claim, ttl) = (&lease.context.backend, &*claim_to_release(lease), lease.options.ttl);
+    let (backend, claim, ttl) = (&lease.context.backend, &lease.claim, lease.options.ttl);
     let Some(results) = &lease.context.capabilities.results else {
         return Ok(false);
     };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
     crate::backend::retry_transient(&deadline, || async {
-        let release = must_release.then(|| after_release(lease));
+        let release = must_release.then(|| lease.after_release());
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // Renew the lease, so that the lock does not expire while storing the result is
@@ -177,38 +240,15 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to release. Sets `is_contended` if the holder is a leader or has held the lock
-/// for at least `LONG_HOLD`, because such a lock probably has waiters. The Redis backend then skips
-/// its conditional delete, which fails if anyone waits.
-fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
-    let mut claim = Cow::Borrowed(&lease.claim);
-    if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
-        claim.to_mut().is_contended = true;
-    }
-    claim
-}
-
-fn after_release(lease: &LeaseInner) -> AfterRelease {
-    lease
-        .remaining_min_hold()
-        .map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
-}
-
-async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
-    let claim = claim_to_release(lease);
-    let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
-    if let (Ok(Released::Done), Some(confirmed)) = (&reply, release_confirmed(lease)) {
-        confirmed.cancel();
-    }
-    let hand_offs = lease.hand_offs.as_ref().filter(|_| reply.is_ok());
-    if let Some(released) = hand_offs.and_then(|budget| budget.position_released.as_ref()) {
-        // `position_released` is set if this lease was handed off to the last waiter of this
-        // process. Wait until it signals that the acquire task has left the server's wait queue.
-        // Otherwise the server could grant the lock to the task's stale queue entry, and our next
-        // call would find the lock held.
-        let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
-        let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
-    }
+async fn release(
+    leases: &ActiveLeases,
+    lease: &Arc<LeaseInner>,
+    lost: Option<LostReason>,
+    written: &[Arc<Notify>],
+) -> ReleaseOutcome {
+    let mut claim = lease.claim.clone();
+    claim.is_contended |= lease.options.is_leader || lease.held_until_release() >= LONG_HOLD;
+    let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, written).await;
     let found = match reply {
         Ok(Released::Done | Released::Unconfirmed) => {
             return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost);
@@ -225,92 +265,42 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     };
     if lost.is_none() {
         lease.telemetry.released_late(lease.key());
-        explain_loss(lease, background);
+        explain_loss(lease, &leases.background);
     }
     ReleaseOutcome::Lost(lost.unwrap_or(found))
 }
 
-fn release_confirmed(lease: &LeaseInner) -> Option<&CancellationToken> {
-    lease.hand_offs.as_ref()?.release_confirmed.get()
-}
-
 /// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply
 /// that says a lock was no longer held.
-pub(crate) fn release_each<'a>(
-    context: &'a ManagerContext,
-    claim: &'a Claim,
+async fn release_each(
+    leases: &ActiveLeases,
+    claim: &Claim,
     after: AfterRelease,
     ttl: Duration,
-) -> BackendFuture<'a, Released> {
-    if !claim.keys.are_several() {
-        return context.backend.release(claim, after, ttl);
-    }
-    Box::pin(async move {
-        let parts = claim.parts();
-        let released = join_all(parts.iter().map(|part| context.backend.release(part, after, ttl))).await;
-        let mut worst = Released::Done;
-        for reply in released {
-            let reply = reply?;
-            if matches!(worst, Released::Done | Released::Unconfirmed) {
-                worst = reply;
-            }
-        }
-        Ok(worst)
-    })
-}
-
-/// Logs who force-released the lock, if anyone did. Call this after the backend has reported that
-/// the lease no longer holds the lock.
-pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
-    let lease = Arc::clone(lease);
-    background.spawn(async move {
-        if let Some(admin) = &lease.context.capabilities.admin
-            && let Some(by) = admin.released_by(&lease.claim).await
-        {
-            lease.telemetry.released_by_force(lease.key(), &by);
-        }
-    });
-}
-
-/// Releases a lease again, because a renewal raced with its release. The renewal may have extended
-/// the lock beyond `hold_at_least`.
-pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
-    // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
-    // renewal never recreates it.
-    if lease.options.hold_at_least.is_none() {
-        return;
-    }
-    // If the lease has a result to cache, wait for `released`, which fires when the request that
-    // stores the result has ended. Otherwise this second release could free the lock before the
-    // result is stored.
-    #[cfg(feature = "once")]
-    if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
-        let (released, token) = (pending.released.clone(), lease.context.releases.token());
-        let (lease, owned) = (Arc::clone(lease), Arc::clone(background));
-        background.spawn(async move {
-            released.cancelled().await;
-            start(&lease, &owned, Some(LostReason::Missing)).wait().await;
-            drop(token);
-        });
-        return;
-    }
-    drop(start(lease, background, Some(LostReason::Missing)));
-}
-
-/// Gives up a claim that is no longer needed: releases its lock, or removes it from the wait queue.
-/// If the future is dropped, the release continues in the background.
-pub(crate) fn give_up(
-    context: &Arc<ManagerContext>,
-    background: &Arc<BackgroundRuntime>,
-    claim: Claim,
-    ttl: Duration,
-) -> RunToEnd<()> {
-    let (owned, token) = (Arc::clone(context), context.releases.token());
-    let release = async move {
-        drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl).await);
-        drop(token);
+    written: &[Arc<Notify>],
+) -> BackendResult<Released> {
+    let (backend, now) = (&leases.context.backend, leases.background.clock.now());
+    let release = |(index, part)| {
+        let release = Release {
+            after,
+            successor: leases.waiters.wake(part, now),
+            written: written.get(index).cloned(),
+        };
+        backend.release(part, release, ttl)
     };
-    RunToEnd::new(background, &context.releases, release)
+    if !claim.keys.are_several() {
+        return release((0, claim)).await;
+    }
+    let parts = claim.parts();
+    let releases: Vec<_> = parts.iter().enumerate().map(release).collect();
+    let mut worst = Released::Done;
+    for reply in join_all(releases).await {
+        let reply = reply?;
+        if matches!(worst, Released::Done | Released::Unconfirmed) {
+            worst = reply;
+        }
+    }
+    Ok(worst)
 }
 
 #[cfg(test)]

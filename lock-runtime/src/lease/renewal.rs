@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::future::{Either, OptionFuture, select};
 use tokio::sync::watch;
 
-use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Claim, Renewed};
+use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Claim, Release, Renewed};
 use crate::background::clock::{BootInstant, Clock};
+use crate::background::join_all::join_all;
 use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::timer::DriverGuard;
 use crate::context::ManagerContext;
-use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
@@ -197,7 +197,7 @@ fn apply_replies(
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
-            release::explain_loss(lease, &background);
+            explain_loss(lease, &background);
         }
     }
     // Log the outage only after the loop, so that the number of failing leases in the log line
@@ -218,7 +218,7 @@ fn apply_replies(
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {
-            release::undo_late_renewal(lease, &background);
+            undo_late_renewal(lease, &background);
         }
     }
 }
@@ -260,6 +260,41 @@ impl Drop for RenewalBatch {
         self.renewals.timer.update(&self.leases);
         undo_if_released(&self.renewals, &self.leases);
     }
+}
+
+/// Logs who force-released the lock, if anyone did. Call this after the backend has reported that
+/// the lease no longer holds the lock.
+pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
+    let lease = Arc::clone(lease);
+    background.spawn(async move {
+        if let Some(admin) = &lease.context.capabilities.admin
+            && let Some(by) = admin.released_by(&lease.claim).await
+        {
+            lease.telemetry.released_by_force(lease.key(), &by);
+        }
+    });
+}
+
+/// Releases a lease again, because a renewal raced with its release. The renewal may have extended
+/// the lock beyond `hold_at_least`.
+fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
+    // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
+    // renewal never recreates it.
+    if lease.options.hold_at_least.is_none() {
+        return;
+    }
+    let (tasks, lease) = (&lease.context.tasks, Arc::clone(lease));
+    background.spawn(tasks.track_future(async move {
+        // Otherwise this second release could free the lock before the result is stored.
+        #[cfg(feature = "once")]
+        if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
+            pending.released.cancelled().await;
+        }
+        let (backend, parts) = (&lease.context.backend, lease.claim.parts());
+        let release = |part| backend.release(part, Release::new(lease.after_release()), lease.options.ttl);
+        // The backend retries a release that fails.
+        drop(join_all(parts.iter().map(release).collect::<Vec<_>>()).await);
+    }));
 }
 
 #[cfg(test)]
@@ -346,7 +381,7 @@ mod tests {
         let count = backend.renewed.lock().unwrap().len();
         assert!((9..=11).contains(&count), "{count}");
         assert_eq!(held.loss(), None);
-        drop(active_leases(&manager).release(&held, HoldEnd::Completed));
+        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
         sleep(SECOND * 10).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), count);
     }
@@ -398,7 +433,7 @@ mod tests {
             sleep(ms(1)).await;
             backend.data_loss.send_modify(|count| *count += 1);
             sleep(ms(99)).await;
-            drop(active_leases(&manager).release(&held, HoldEnd::Completed));
+            drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
             sleep(SECOND * 5).await;
             assert_eq!(backend.released(began), releases);
         }

@@ -146,7 +146,7 @@ pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, L
     let key = handle
         .as_ref()
         .map_or_else(Key::empty, |handle| handle.inner().key().clone());
-    let pending = handle.as_mut().and_then(LeaseHandle::release);
+    let pending = handle.as_mut().and_then(LeaseHandle::end_call);
     let end = outcome
         .as_ref()
         .map_or_else(|reason| BodyEnd::Lost(*reason), |_| BodyEnd::Finished);
@@ -170,13 +170,12 @@ pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) ->
         // Do not wait if the lease expired, because the backend may be hanging.
         (_, BodyEnd::Lost(LostReason::Expired))
         // The call failed before its body ran, so there is no release to wait for.
-        | (_, BodyEnd::Refused)
-        | (Some(PendingRelease::Done(_)) | None, _) => None,
-        (pending, _) => pending,
+        | (_, BodyEnd::Refused) => None,
+        (pending, _) => pending.filter(|pending| !pending.is_done()),
     }
 }
 
-/// Waits for the first reply to the release. Ignores a failure, which is already logged and is
+/// Waits for the release. Ignores a failure, which is already logged and is
 /// retried in the background.
 pub(crate) async fn wait_released(pending: PendingRelease) {
     drop(pending.wait().await);

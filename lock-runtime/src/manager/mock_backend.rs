@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
-    BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Released, Renewed, SubscribeTo,
+    BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Release, Released, Renewed, SubscribeTo,
     Subscription,
 };
 use crate::background::clock::ClockSource;
@@ -29,19 +29,18 @@ pub(crate) type Reply<T> = (Duration, BackendResult<T>);
 
 pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 
-/// Answers acquires, releases and cache reads with the replies that the test has queued. If no
+/// Answers acquires and releases with the replies that the test has queued. If no
 /// reply is queued, the request times out.
 #[derive(Default)]
 pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
-    #[cfg(feature = "once")]
-    pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
+    pub(crate) has_wait_queues: bool,
     requests: Mutex<Vec<(Instant, Request)>>,
-    /// The `waited` of each acquire request so far, which sets its position in the wait queue.
-    pub(crate) waited: Mutex<Vec<Duration>>,
-    /// A notification for the next subscriber, and when it arrives.
-    pub(crate) notification: Mutex<Option<(Instant, Notification)>>,
+    /// The parameters of each acquire request so far.
+    pub(crate) parameters: Mutex<Vec<AcquireRequest>>,
+    /// A notification for the subscribers, and when it arrives. Only one of them gets it.
+    pub(crate) notification: Arc<Mutex<Option<(Instant, Notification)>>>,
     /// For each renewal request so far, its number of locks and its timeout. Renewals always
     /// succeed.
     pub(crate) renewed: Mutex<Vec<(usize, Duration)>>,
@@ -148,7 +147,7 @@ pub(crate) fn lease(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseI
 }
 
 pub(crate) fn active_leases(manager: &ManagerInner) -> Arc<ActiveLeases> {
-    manager.acquirer(&Key::from("k")).unwrap().into_owned().active_leases
+    Arc::clone(&manager.acquirer(&Key::from("k")).unwrap().active_leases)
 }
 
 /// As [`lease`], but nothing renews the lease.
@@ -196,35 +195,11 @@ async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResul
     }
 }
 
-#[cfg(feature = "once")]
-impl crate::backend::ResultStore for MockBackend {
-    fn store<'a>(
-        &'a self,
-        _: &'a Claim,
-        _: &'a crate::cached_result::NewResult,
-        _: Option<AfterRelease>,
-        _: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        Box::pin(reply(None, timeout))
-    }
-
-    fn load<'a>(&'a self, _name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        Box::pin(reply(self.results.lock().unwrap().pop_front(), timeout))
-    }
-
-    fn forget<'a>(&'a self, _name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        Box::pin(reply(None, timeout))
-    }
-}
-
 impl Backend for MockBackend {
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
-            #[cfg(feature = "once")]
-            results: Some(self),
             has_shared_holders: true,
-            grants_by_notification: true,
+            has_wait_queues: self.has_wait_queues,
             ..Capabilities::default()
         }
     }
@@ -240,7 +215,7 @@ impl Backend for MockBackend {
             return Box::pin(reply(None, timeout));
         }
         self.record(Request::Acquire(claim.value.text()));
-        self.waited.lock().unwrap().push(request.waited);
+        self.parameters.lock().unwrap().push(*request);
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
     }
@@ -259,13 +234,8 @@ impl Backend for MockBackend {
         })
     }
 
-    fn release<'a>(
-        &'a self,
-        _claim: &'a Claim,
-        after_release: AfterRelease,
-        _ttl: Duration,
-    ) -> BackendFuture<'a, Released> {
-        self.record(Request::Release(after_release));
+    fn release<'a>(&'a self, _claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {
+        self.record(Request::Release(release.after));
         let scripted = self.releases.lock().unwrap().pop_front();
         Box::pin(reply(scripted, Duration::from_secs(1)))
     }
@@ -276,11 +246,11 @@ impl Backend for MockBackend {
     }
 
     fn subscribe(&self, _to: SubscribeTo<'_>) -> Box<dyn Subscription> {
-        Box::new(Scripted(self.notification.lock().unwrap().take()))
+        Box::new(Scripted(Arc::clone(&self.notification)))
     }
 }
 
-struct Scripted(Option<(Instant, Notification)>);
+struct Scripted(Arc<Mutex<Option<(Instant, Notification)>>>);
 
 impl Subscription for Scripted {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
@@ -288,12 +258,12 @@ impl Subscription for Scripted {
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        let Some((at, notification)) = self.0 else {
+        let Some((at, notification)) = *self.0.lock().unwrap() else {
             return Box::pin(std::future::pending());
         };
         Box::pin(async move {
             sleep_until(at).await;
-            self.0 = None;
+            *self.0.lock().unwrap() = None;
             notification
         })
     }

@@ -10,18 +10,19 @@ pub(crate) mod thread_default;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, Pending, ready};
+use std::future::{Future, ready};
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::poll_immediate;
 use tokio::runtime::{self, Handle};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use crate::acquire::{Acquirer, PendingAcquire};
+use crate::acquire::{Acquirer, Acquisition};
 use crate::backend::memory::MemoryBackend;
 use crate::backend::{BackendResult, BoxFuture};
 use crate::background::clock::{Clock, ClockSource};
@@ -33,13 +34,19 @@ use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
+use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
 use crate::mutex::Mutex;
-use crate::options::{CallOptions, Caller};
+use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions};
 use crate::shield::scope;
 use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
+
+/// An acquire in progress. Dropping it releases its locks in the background.
+pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
+/// A check that must succeed before a call may use its lock. It runs beside the acquire.
+pub(crate) type Precondition = BoxFuture<'static, Result<(), LockError>>;
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,9 +61,9 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
-/// | a Redis server | one for commands, one for each tokio runtime that sends five or more requests, one for notifications if calls wait |
+/// | a Redis server | one for commands, one for notifications if calls wait |
 /// | a cluster | one for commands on each node, one for notifications if calls wait |
-/// | with `min_replicas` | additional ones for the `WAIT` command, and none per runtime |
+/// | with `min_replicas` | another one on each server, for acquires |
 #[derive(Clone)]
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
@@ -67,10 +74,10 @@ pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
     /// The `Acquirer` that runs on the background thread. First use starts the thread.
-    background: OnceLock<Acquirer>,
+    background: OnceLock<Arc<Acquirer>>,
     /// Replaces `background` in tests with a paused clock or a simulated network. Each test runtime
     /// gets its own `Acquirer`, whose tasks run on that runtime and follow its clock.
-    on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
+    on_caller_runtimes: Mutex<HashMap<runtime::Id, Arc<Acquirer>>>,
 }
 
 /// The process-wide manager. Annotated functions use it unless they set the option `manager`.
@@ -199,7 +206,7 @@ impl LockManager {
     /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that
     /// owner token loses the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
-        let (active_leases, context) = (self.0.acquirer(&key)?.into_owned().active_leases, &self.0.context);
+        let (active_leases, context) = (Arc::clone(&self.0.acquirer(&key)?.active_leases), &self.0.context);
         let admin = context.capabilities.admin(Some(&key))?;
         let release = async |name: &str| {
             let released = admin
@@ -238,8 +245,9 @@ impl LockManager {
     ///    holds one of this manager's locks still work, because the body may need them to finish.
     /// 2. The manager waits up to `grace` for running bodies and guards. Leases that are still held
     ///    after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
-    /// 3. The manager releases all locks, which takes at most 2.5 s. If the backend does not reply
-    ///    in that time, a lock stays held until its ttl expires.
+    /// 3. The manager releases all locks, and waits for the `compensate` calls of the bodies that
+    ///    it has stopped. That takes at most 5 s. If the backend does not reply in that time, a
+    ///    lock stays held until its ttl expires.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
@@ -261,71 +269,60 @@ impl LockManager {
     /// Call this while the calling future is being polled, because the enclosing body's lease is
     /// visible only during a poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
-        self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
+        self.acquire_if(keys.into(), options, None)
     }
 
-    /// Like [`acquire`](Self::acquire), but if `result` completes first, returns its output as
-    /// `Err`. This lets a cached result end the wait. `delay` is how long the call has already
-    /// waited.
-    fn acquire_unless<E: From<LockError> + Send + 'static>(
+    /// Like [`acquire`](Self::acquire), but fails with the error of `precondition`. A re-entrant
+    /// call skips that check.
+    pub(crate) fn acquire_if(
         &self,
         mut keys: Keys,
         options: &CallOptions,
-        delay: Duration,
-        result: Option<impl Future<Output = E> + Send + 'static>,
-    ) -> BoxFuture<'static, Result<LeaseHandle, E>> {
-        let context = &self.0.context;
-        let checked = keys
-            .try_change(|key| context.add_namespace(key))
-            .and_then(|()| context.capabilities.check_key_count(&keys))
-            .and_then(|()| context.resolve_options(options, keys.first()));
-        let mut resolved = match checked {
-            Ok(resolved) => resolved,
-            Err(error) => return Box::pin(ready(Err(error.into()))),
+        precondition: Option<Precondition>,
+    ) -> PendingAcquire {
+        let resolved = match self.resolve(&mut keys, options) {
+            Ok(Continue(resolved)) => resolved,
+            Ok(Break(handle)) => return Box::pin(ready(Ok(handle))),
+            Err(error) => return Box::pin(ready(Err(error))),
         };
-        let (held, caller) = reentrancy::find_held(context, &keys, resolved.mode);
-        if let Some(held) = held {
-            let key = keys.first().clone();
-            let joined = match held {
-                SurroundingLease::Covers(handle) if options.reentrant => match handle.inner().loss() {
-                    None => Ok(handle),
-                    Some(reason) => Err(LockError::Lost { key, reason }),
-                },
-                SurroundingLease::Covers(_) => Err(LockError::Reentered { key, wants_more: false }),
-                SurroundingLease::Overlaps(key) => Err(LockError::Reentered { key, wants_more: true }),
-            };
-            return Box::pin(ready(joined.map_err(E::from)));
+        let (manager, on_conflict) = (Arc::clone(&self.0), options.on_conflict);
+        Box::pin(async move {
+            match manager.acquire(&keys, &resolved, on_conflict, precondition).await? {
+                Acquisition::Lease(handle) => Ok(handle),
+                Acquisition::Cached(_) => Err(LockError::backend(
+                    Some(keys.first().clone()),
+                    "the server sent a cached result that was not requested",
+                    None,
+                )),
+            }
+        })
+    }
+
+    /// Validates a call, and adds the namespace to its keys. Returns `Break` if the call joins the
+    /// lease of an enclosing body.
+    fn resolve(
+        &self,
+        keys: &mut Keys,
+        options: &CallOptions,
+    ) -> Result<ControlFlow<LeaseHandle, ResolvedOptions>, LockError> {
+        let context = &self.0.context;
+        keys.try_change(|key| context.add_namespace(key))?;
+        context.capabilities.check_key_count(keys)?;
+        let resolved = context.resolve_options(options, keys.first())?;
+        let (held, caller) = reentrancy::find_held(context, keys, resolved.mode);
+        let key = || keys.first().clone();
+        match held {
+            None => Ok(Continue(ResolvedOptions { caller, ..resolved })),
+            Some(SurroundingLease::Covers(handle)) if options.reentrant => match handle.inner().loss() {
+                None => Ok(Break(handle)),
+                Some(reason) => Err(LockError::Lost { key: key(), reason }),
+            },
+            Some(SurroundingLease::Covers(_)) => Err(LockError::Reentered {
+                key: key(),
+                wants_more: false,
+            }),
+            Some(SurroundingLease::Overlaps(key)) => Err(LockError::Reentered { key, wants_more: true }),
         }
-        (resolved.caller, resolved.awaits_result, resolved.delay) = (caller, result.is_some(), delay);
-        let manager = Arc::clone(&self.0);
-        let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
-        // Opt out of tokio's cooperative budget. If another executor polls this future from inside
-        // a tokio task, the budget is never refilled, and tokio's channels could stay pending
-        // forever.
-        Box::pin(unconstrained(async move {
-            if scope::is_finished() {
-                // An enclosing `shield` is about to drop this call. Yield, so that the drop happens
-                // before the call acquires a lock.
-                tokio::task::yield_now().await;
-            }
-            let acquirer = manager.acquirer(keys.first())?;
-            let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.clock().reader());
-            let outcome = tokio::select! {
-                biased;
-                Some(reason) = OptionFuture::from(result) => {
-                    metrics.discard();
-                    return Err(reason);
-                }
-                outcome = acquirer.acquire(&keys, &resolved) => outcome,
-            };
-            let granted_at = |handle: &LeaseHandle| handle.inner().granted_at.since_origin();
-            metrics.finish(outcome.as_ref().map(granted_at));
-            match &outcome {
-                Ok(handle) => handle.inner().enter_shield(),
-                Err(error) => telemetry::conflict(error, manager.context.redact_keys),
-            }
-            Ok(outcome?)
-        }))
     }
 
     /// Validates `key`, and calls `request` with the lock's full name in the backend.
@@ -373,6 +370,43 @@ impl ManagerInner {
         }
     }
 
+    /// Acquires the locks of a call that has been validated, and records its metrics.
+    async fn acquire(
+        &self,
+        keys: &Keys,
+        options: &ResolvedOptions,
+        on_conflict: OnConflict,
+        precondition: Option<Precondition>,
+    ) -> Result<Acquisition, LockError> {
+        if scope::is_finished() {
+            // An enclosing `shield` is about to drop this call. Yield, so that the drop happens
+            // before the call acquires a lock.
+            tokio::task::yield_now().await;
+        }
+        let acquirer = self.acquirer(keys.first())?;
+        let metrics = AcquireMetrics::start(options.lease.metrics, on_conflict, acquirer.clock().reader());
+        // Opt out of tokio's cooperative budget. If another executor polls this future from inside
+        // a tokio task, the budget is never refilled, and tokio's channels could stay pending
+        // forever.
+        let acquire = unconstrained(acquirer.acquire(keys, options));
+        let outcome = match precondition {
+            None => acquire.await,
+            Some(precondition) => Box::pin(acquire_after(precondition, acquire)).await,
+        };
+        match &outcome {
+            Ok(Acquisition::Lease(handle)) => {
+                metrics.finish(Ok(handle.inner().granted_at.since_origin()));
+                handle.inner().enter_shield();
+            }
+            Ok(Acquisition::Cached(_)) => metrics.discard(),
+            Err(error) => {
+                metrics.finish(Err(error));
+                telemetry::conflict(error, self.context.redact_keys);
+            }
+        }
+        outcome
+    }
+
     /// Returns the runtime for background tasks, and starts it if necessary. `key` is only used in
     /// error messages.
     pub(crate) fn background(&self, key: &Key) -> Result<Arc<BackgroundRuntime>, LockError> {
@@ -382,7 +416,7 @@ impl ManagerInner {
     /// Returns the [`Acquirer`], and starts the background thread if necessary. A test runtime with
     /// a paused or simulated clock gets a separate `Acquirer`. `key` is only used in error
     /// messages.
-    pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
+    pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Arc<Acquirer>>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
             ClockSource::PausedOrReal => Clock::for_caller() == Clock::Paused,
@@ -410,7 +444,7 @@ impl ManagerInner {
         Ok(Cow::Borrowed(self.background.get_or_init(|| new(background))))
     }
 
-    fn acquirers(&self) -> Vec<Acquirer> {
+    fn acquirers(&self) -> Vec<Arc<Acquirer>> {
         let paused = self.on_caller_runtimes.lock();
         let real = self.background.get().into_iter();
         real.chain(paused.values()).cloned().collect()
@@ -422,11 +456,32 @@ impl ManagerInner {
     }
 }
 
+/// Sends the first request of `acquire` together with that of `precondition`, which saves a round
+/// trip. No lease starts before the precondition has succeeded.
+async fn acquire_after(
+    precondition: Precondition,
+    acquire: impl Future<Output = Result<Acquisition, LockError>>,
+) -> Result<Acquisition, LockError> {
+    let (mut acquire, mut precondition) = (pin!(acquire), precondition);
+    if let Some(checked) = poll_immediate(&mut precondition).await {
+        checked?;
+        return acquire.await;
+    }
+    let early = poll_immediate(&mut acquire).await;
+    let early = early.transpose()?;
+    precondition.await?;
+    match early {
+        Some(acquisition) => Ok(acquisition),
+        None => acquire.await,
+    }
+}
+
 /// How long a shutdown waits for a body to be dropped after its lease is lost. Then the lock is
 /// released anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for releases and compensations after its grace period. It must return
+/// within 5 s of that. Any remaining locks expire with their ttl.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// How long a shutdown waits for timed-out acquires, which may still create a lock on the server.
 /// The shutdown then sends one last release for each.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
@@ -434,9 +489,6 @@ const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     // Refuse only calls from outside a locked body. A running body may need more locks to finish.
     close_to(manager, Caller::Outside);
-    let context = &manager.context;
-    context.pending_acquires.close();
-    context.releases.close();
     let work = wait_and_release(Arc::clone(manager), grace);
     match manager.background.get() {
         // Wait on the background runtime, because the caller's clock may be paused, which would
@@ -452,7 +504,6 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
         None if manager.acquirers().is_empty() => {}
         None => work.await,
     }
-    context.backend.close();
     for acquirer in manager.acquirers() {
         acquirer.active_leases.stop();
     }
@@ -463,48 +514,39 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
 /// period for nested calls (`Caller::InBody`).
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
-    // Close `leases` before cancelling `notified`, so that a woken task sees that the manager is
-    // closed.
-    let (leases, notified) = match caller {
-        Caller::Outside => (&context.held_leases, &context.shutdown_started),
-        Caller::InBody => (&context.unreleased_leases, &context.grace_over),
-    };
-    leases.close();
-    notified.cancel();
+    match caller {
+        // Close the tracker first, so that a woken task sees that the manager is closed.
+        Caller::Outside => {
+            context.held_leases.close();
+            context.shutdown_started.cancel();
+        }
+        Caller::InBody => drop(context.tasks.close()),
+    }
     for acquirer in manager.acquirers() {
-        acquirer.waiters.shut_down(context);
+        acquirer.end_closed_calls();
     }
 }
 
 async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let context = &manager.context;
-    let waited = timeout(grace, async {
-        // Wait for acquires first, because a successful one adds a lease.
-        context.pending_acquires.wait().await;
-        context.held_leases.wait().await;
-    });
-    // Ignore a timeout: the remaining leases are marked lost and released below.
-    let _ = waited.await;
+    // Ignore the timeouts: each step deals with what the one before has left.
+    let _ = timeout(grace, context.held_leases.wait()).await;
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
-    let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
-    // Mark the leases lost again, because more may have been granted during the wait above.
-    mark_all_lost(&manager);
+    let began = Instant::now();
+    let _ = timeout_at(began + BODY_DROP_TIMEOUT, context.tasks.wait()).await;
     for acquirer in manager.acquirers() {
         for lease in acquirer.active_leases.all() {
-            drop(acquirer.active_leases.release(&lease, HoldEnd::Cancelled));
+            drop(
+                acquirer
+                    .active_leases
+                    .release(&lease, HoldEnd::Cancelled, Until::Answered),
+            );
         }
     }
-    let began = Instant::now();
-    let mut releases = pin!(async {
-        context.releases.wait().await;
-        context.capabilities.releases.finish(&context.last_deletion).await;
-    });
-    let finished = timeout_at(began + LAST_DELETION_AFTER, releases.as_mut()).await;
-    if finished.is_err() {
-        context.last_deletion.cancel();
-        let _ = timeout_at(began + RELEASE_TIMEOUT, releases).await;
-    }
+    let _ = timeout_at(began + LAST_DELETION_AFTER, context.tasks.wait()).await;
+    context.capabilities.releases.last_call();
+    let _ = timeout_at(began + CLEANUP_TIMEOUT, context.tasks.wait()).await;
 }
 
 fn mark_all_lost(manager: &ManagerInner) {

@@ -15,51 +15,31 @@ use crate::backend::Applied;
 use crate::backend::job_store::{EnqueueReply, NewJob};
 use crate::error::LockError;
 use crate::key::Key;
-use crate::lease::reentrancy::find_held;
-use crate::manager::LockManager;
-use crate::options::CallOptions;
+use crate::manager::{LockManager, Precondition};
 
 /// How long to keep retrying the request that withdraws a job. A job is withdrawn if its caller was
 /// cancelled or timed out before it received the ticket.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
-/// Returns the namespaced `key` if that lock has unfinished jobs. The call must then be enqueued
-/// behind them.
-pub(super) async fn key_with_unfinished_jobs(
-    manager: &LockManager,
-    mut key: Key,
-    options: &CallOptions,
-) -> Result<Option<Key>, LockError> {
-    let context = &manager.0.context;
-    context.add_namespace(&mut key)?;
-    let resolved = context.resolve_options(options, &key)?;
-    let client = JobStoreClient::new(manager, Some(&key))?;
-    let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Do not look for unfinished jobs in two cases:
-    //
-    // - A `surrounding` body holds the lock. That body may itself be the unfinished job.
-    // - The manager is shutting down, and will reject the call anyway.
-    if surrounding.is_some() || context.is_closed_to(caller) {
-        return Ok(None);
-    }
-    let (clock, group) = (client.background.clock, Arc::<str>::from(key.as_str()));
-    let started = clock.now();
-    let reply = client.request(move |store, timeout| {
-        let group = Arc::clone(&group);
-        Box::pin(async move { store.has_unfinished(&group, timeout).await })
-    });
-    let not_acquired = |outcome| resolved.lease.metrics.not_acquired(outcome, clock.now().since(started));
-    match reply.await {
-        Ok(false) => Ok(None),
-        Ok(true) => {
-            not_acquired("queued");
-            Ok(Some(key))
+/// Returns a check that fails with a conflict if the lock `key` has unfinished jobs. The call must
+/// then be enqueued behind them.
+pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
+    manager.0.context.add_namespace(&mut key)?;
+    let (client, group) = (
+        JobStoreClient::new(manager, Some(&key))?,
+        Arc::<str>::from(key.as_str()),
+    );
+    Ok(Box::pin(async move {
+        let reply = client.request(move |store, timeout| {
+            let group = Arc::clone(&group);
+            Box::pin(async move { store.has_unfinished(&group, timeout).await })
+        });
+        match reply.await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(LockError::held_by(&key.into(), Duration::ZERO, None)),
+            Err(failure) => Err(client.error(Some(key), failure)),
         }
-        Err(failure) => {
-            not_acquired("unavailable");
-            Err(client.error(Some(key), failure))
-        }
-    }
+    }))
 }
 
 /// Enqueues a job, and returns its ticket once the backend has confirmed it.

@@ -97,7 +97,7 @@ impl<R> JobCall<R> {
             return Ok(Entered::Taken);
         }
         self.check_delay()?;
-        match &self.job {
+        let precondition = match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
                 // If the job is due, wait briefly for its lock, so that the job does not starve on
@@ -109,20 +109,18 @@ impl<R> JobCall<R> {
                     MAX_WAIT_IN_QUEUE
                 };
                 self.inner.set(CallOptions::for_worker, wait);
+                None
             }
             None => {
                 let manager = self.manager.clone().or_else(LockManager::current);
                 // If the call has no manager or no key, the acquire below reports that error.
-                if let Some((manager, key)) = manager.zip(self.inner.requested_key().cloned()) {
-                    let options = self.inner.options();
-                    self.taken = enqueue::key_with_unfinished_jobs(&manager, key, &options).await?;
-                }
-                if self.taken.is_some() {
-                    return Ok(Entered::Taken);
+                match manager.zip(self.inner.requested_key().cloned()) {
+                    Some((manager, key)) => Some(enqueue::no_unfinished_jobs(&manager, key)?),
+                    None => None,
                 }
             }
-        }
-        match (self.inner.acquire().await, &self.job) {
+        };
+        match (self.inner.acquire(precondition).await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
             (Ok(()), Some(job)) => {
                 // Confirm the job lease: if it expired while we waited for the lock, another worker

@@ -175,7 +175,7 @@ impl JobLease {
             has_succeeded: AtomicBool::new(false),
             has_left_slot: AtomicBool::new(false),
             settled: AtomicBool::new(false),
-            _unfinished: leases.client.context.releases.token(),
+            _unfinished: leases.client.context.tasks.token(),
         }
     }
 

@@ -96,7 +96,7 @@ impl JobStoreClient {
     ) {
         let retrying = self.retry_request(timeout, request);
         // Hold this token until the request has ended, so that a shutdown waits for the request.
-        let unfinished = self.context.releases.token();
+        let unfinished = self.context.tasks.token();
         let retrying = async move {
             read(retrying.await);
             drop(unfinished);

@@ -182,3 +182,28 @@ async fn a_dropped_guard_is_freed_when_it_outlives_every_handle_of_the_manager()
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_dropped_guard_never_refuses_the_next_call_of_its_manager() {
+    each_backend(async |fixture: Fixture| {
+        let job = || fixture.manager().lock("job");
+        for number in 0..200 {
+            let request = match number % 5 {
+                0 => job().shared(),
+                1 => job().permits(2),
+                2 => fixture.manager().lock_all(["job", "other"]),
+                _ => job(),
+            };
+            assert!(request.try_acquire().await.unwrap().is_some(), "call {number}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_memory_a_lock_is_free_for_everyone_when_its_guard_is_dropped() {
+    let fixture = Fixture::memory().await;
+    for locks in [fixture.manager(), fixture.another_manager()].repeat(100) {
+        assert!(locks.lock("job").try_acquire().await.unwrap().is_some());
+    }
+}

@@ -35,7 +35,7 @@ async fn when_run_returns_its_lock_is_free_for_the_next_call() {
     each_backend(async |fixture: Fixture| {
         for _ in 0..50 {
             fixture.manager().lock("job").run(async {}).await.unwrap();
-            assert!(!held(fixture.another_manager(), "job").await);
+            assert!(fixture.manager().lock("job").try_acquire().await.unwrap().is_some());
         }
     })
     .await;

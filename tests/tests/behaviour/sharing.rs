@@ -155,15 +155,10 @@ async fn a_caller_with_fewer_permits_is_passed_over_by_no_later_one_with_more() 
 }
 
 #[tokio::test]
-async fn one_permit_is_a_plain_lock_and_shared_calls_and_permits_exclude_each_other() {
+async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
-        let requests = [
-            one.lock(KEY),
-            one.lock(KEY).permits(1),
-            one.lock(KEY).shared(),
-            one.lock(KEY).permits(3),
-        ];
+        let requests = [one.lock(KEY), one.lock(KEY).shared(), one.lock(KEY).permits(3)];
         for (index, request) in requests.iter().enumerate() {
             let _holder = try_now(request.clone()).await.unwrap();
             for (other, request) in requests.iter().enumerate().filter(|(other, _)| *other != index) {

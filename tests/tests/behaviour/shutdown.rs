@@ -298,3 +298,26 @@ async fn a_shutdown_works_from_another_runtime() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn shutdown_waits_for_the_compensation_of_a_body_that_it_has_stopped() {
+    #[distributed_lock(key = "job", ttl = "60s", compensate = undo(&undone), manager = locks)]
+    async fn endless(locks: LockManager, gate: Gate, undone: Count) -> Result<(), LockError> {
+        gate.pass().await;
+        Ok(())
+    }
+    async fn undo(undone: &Count) -> Result<(), LockError> {
+        tokio::time::sleep(ms(700)).await;
+        undone.add();
+        Ok(())
+    }
+    each_backend(async |fixture: Fixture| {
+        let (gate, undone) = (Gate::default(), Count::default());
+        let call = spawn(endless(fixture.manager().clone(), gate.clone(), undone.clone()));
+        gate.entered().await;
+        fixture.manager().shutdown(ms(50)).await;
+        assert_eq!(undone.get(), 1);
+        call.await.unwrap().unwrap();
+    })
+    .await;
+}

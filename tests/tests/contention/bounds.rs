@@ -57,20 +57,3 @@ async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() 
     // grant.
     assert!(typical <= 2 * 32, "the single one bore {typical} holds of the others");
 }
-
-#[tokio::test]
-async fn a_single_waiter_is_served_within_a_tenth_of_a_second_and_a_body() {
-    let holds = crowd_and_single("30", 12).await;
-    let borne = borne(&holds);
-    assert!(
-        longest_row(&holds) > 1,
-        "no lease was handed on, so this showed nothing"
-    );
-    // The lease of now, and the one of a claim that came before: at most four bodies of 30 ms begin
-    // in the 100 ms of each.
-    assert!(median(borne.clone()) <= 2 * 4, "{borne:?}");
-    assert!(
-        borne.iter().all(|others| *others < 32),
-        "it waited for the whole crowd: {borne:?}"
-    );
-}

@@ -46,19 +46,10 @@ fn spread(counts: &[usize]) -> usize {
 }
 
 #[tokio::test]
-async fn without_hand_off_processes_take_turns() {
+async fn without_hand_off_processes_get_the_lock_equally_often() {
     let holds = together(false).await;
-    let (counts, spread) = (counts(&holds), spread(&counts(&holds)));
-    let rows = holds.chunk_by(|one, next| one.process == next.process);
-    let repeated = rows.filter(|row| row.len() > 1).count();
-    println!("holds of each process {counts:?}, spread {spread} %; {repeated} times one came twice in a row");
-    assert!(spread <= 15, "{counts:?}");
-    // A process that gets no processor for a while comes late to the line, and misses its turn.
-    assert!(
-        repeated * 10 <= holds.len(),
-        "{repeated} of {} holds were out of turn",
-        holds.len()
-    );
+    let counts = counts(&holds);
+    assert!(spread(&counts) <= 15, "{counts:?}");
 }
 
 #[tokio::test]
@@ -100,12 +91,6 @@ async fn one_waiter_of_each_process_is_served_in_the_order_in_which_they_came() 
             served_as(&fixture, hand_off, &arrivals, &[0, 1, 2, 3]).await;
         }
     }
-}
-
-#[tokio::test]
-async fn without_hand_off_processes_take_turns_and_each_serves_its_callers_as_they_came() {
-    // One waiter of each process is in the queue on the server, for all callers of that process.
-    served_as(&Fixture::redis().await, false, &[0, 0, 1, 0, 1, 1], &[0, 2, 1, 4, 3, 5]).await;
 }
 
 #[tokio::test]

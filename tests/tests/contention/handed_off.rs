@@ -181,8 +181,9 @@ async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs
     let (guard, waiting) = handed_on(&server, &locks, Duration::from_secs(4)).await;
     let before = server.get("lock:job");
     server.cli(&["DEL", "lock:job"]);
+    // The next waiter may take the lock before the holder's renewal.
     let reason = soon("the loss", guard.lease().lost()).await;
-    assert_eq!(reason, LostReason::Missing);
+    assert!(matches!(reason, LostReason::Missing | LostReason::Taken), "{reason}");
     let fence = guard.fence();
     assert!(guard.release().await.unwrap_err().is_lost());
     let tokens: Arc<Mutex<Vec<String>>> = Arc::default();

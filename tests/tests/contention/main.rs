@@ -13,6 +13,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod admission;
 mod bounds;
 mod bursts;
 mod callers;
@@ -26,6 +27,7 @@ mod lost;
 mod neighbour;
 mod options;
 mod order;
+mod round_trips;
 mod server_load;
 mod shutdown;
 mod starvation;

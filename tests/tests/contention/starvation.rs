@@ -70,7 +70,6 @@ async fn a_reserved_key_does_not_deadlock_the_holder_of_another_one() {
         let others = join_all(managers.map(|locks| for_ever(ends, move || use_key(locks, "a"))));
         poll_until(async { tokio::join!(nesting, others) }, async {
             until_busy(ends).await;
-            // It reserves `a` first.
             let both = managers[0].lock_all(["a", "b"]).wait(LONG).run(async {});
             within(LATE, "both keys", both).await.unwrap();
         })
@@ -92,6 +91,25 @@ async fn no_later_reader_passes_a_writer_with_min_replicas() {
     drop(within(LATE, "the writer", writer).await.unwrap());
 }
 
+/// The call for both keys gets its position on `a` from the release, and not from a refusal.
+#[tokio::test]
+async fn a_call_that_follows_a_release_does_not_keep_that_key_from_the_holder_of_its_other_key() {
+    each_backend(async |fixture| {
+        let (locks, other) = (fixture.manager(), fixture.another_manager());
+        let b = other.lock("b").ttl(LONG).acquire().await.unwrap();
+        let holder = other.lock("a").ttl(LONG).acquire().await.unwrap();
+        let first = ask(locks.lock("a").wait(LONG));
+        let both = ask(locks.lock_all(["a", "b"]).wait(LONG));
+        drop(holder);
+        drop(first.await.unwrap());
+        until_waited_for(other, "b").await;
+        within(LATE, "the holder of b", use_key(other, "a")).await;
+        drop(b);
+        drop(within(LATE, "both keys", both).await.unwrap());
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
     each_backend(async |fixture| {
@@ -100,19 +118,20 @@ async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
             let wait = async || writers.inspect("job").await.unwrap().unwrap().waiters() == calls;
             eventually("the server knows the waiters", LATE, wait).await;
         };
-        let reader = || Box::pin(job(readers).shared().backoff(ms(20), ms(50)).acquire());
-        let (holder, mut early, mut late) = (hold(writers).await, reader(), reader());
-        poll_until(&mut early, until_calls_wait(1)).await;
+        let reader = || ask(job(readers).shared().backoff(ms(20), ms(50)));
+        let holder = hold(writers).await;
+        let early = reader();
+        until_calls_wait(1).await;
         let writer = ask(job(writers));
         until_calls_wait(2).await;
         // The order of the server counts whole milliseconds, and the time that a request takes.
         sleep(ms(300)).await;
-        poll_until(&mut late, until_calls_wait(3)).await;
-        drop((early, holder));
-        poll_until(&mut late, async {
-            drop(within(LATE, "the writer", writer).await.unwrap())
-        })
-        .await;
+        let late = reader();
+        until_calls_wait(3).await;
+        drop(early);
+        until_calls_wait(2).await;
+        drop(holder);
+        drop(within(LATE, "the writer", writer).await.unwrap());
         drop(within(LATE, "the late reader", late).await.unwrap());
     })
     .await;
@@ -187,7 +206,7 @@ async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
     until_waited_for(&locks, "job").await;
     // A gap that outlasts the test.
     let queue = server.cli(&["KEYS", "*waiters*"]);
-    server.cli(&["LPUSH", &queue, "9999999999999 0 0 0 0 :granted:nobody 0 gap"]);
+    server.cli(&["ZADD", &queue, "0", "gap\n9999999999999 0 0 0 0 "]);
     holder.release().await.unwrap();
     assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
 }

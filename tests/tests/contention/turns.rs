@@ -63,13 +63,6 @@ async fn on_one_thread_each_task_of_a_process_holds_the_lock_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_runtime_connections_each_task_holds_the_lock_alone() {
-    let server = RedisServer::start();
-    let builder = LockManager::builder().url(server.url()).connection_per_runtime(false);
-    everybody_gets_turns(&[builder.connect().await.unwrap()]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_with_and_without_hand_off_share_a_lock() {
     each_backend(async |fixture: Fixture| {
         let mut managers = Vec::new();

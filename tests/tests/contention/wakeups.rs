@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, LockManagerBuilder};
+use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{Fixture, Proxy, RedisServer, each_backend, spawn, within};
 
 use crate::neighbour::Neighbour;
@@ -20,18 +20,11 @@ struct Scene {
 }
 
 async fn scene() -> Scene {
-    scene_with(|builder| builder).await
-}
-
-async fn scene_with(waiters: impl FnOnce(LockManagerBuilder) -> LockManagerBuilder) -> Scene {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let (holder, locks) = (
         LockManager::connect(&server.url()).await.unwrap(),
-        waiters(LockManager::builder().url(proxy.url()))
-            .connect()
-            .await
-            .unwrap(),
+        LockManager::connect(&proxy.url()).await.unwrap(),
     );
     let guard = hold(&holder).await;
     let waiting = (0..5).map(|_| ask(usual(&locks))).collect();
@@ -131,7 +124,7 @@ async fn a_release_while_all_replies_are_swallowed_wakes_within_the_re_check_aft
 
 #[tokio::test]
 async fn a_grant_whose_message_alone_is_lost_is_found_by_the_re_check() {
-    let scene = scene_with(|builder| builder.connection_per_runtime(false)).await;
+    let scene = scene().await;
     let connections = scene.proxy.connections();
     scene.proxy.swallow_what_contains("lock:distributed-lock:granted:");
     let (_server, proxy, waiting) = scene.released_in_silence().await;
@@ -178,69 +171,26 @@ async fn a_manager_has_one_subscription_for_all_its_keys() {
 
 #[tokio::test]
 async fn subscriptions_grow_neither_with_the_keys_nor_with_the_waiters() {
-    const KEYS: usize = 20;
-    // One for all, and one more on each runtime on which somebody waits.
-    for (near, most) in [(false, 1), (true, 1 + 2)] {
-        let server = RedisServer::start();
-        let builder = || LockManager::builder().url(server.url()).connection_per_runtime(near);
-        let (holder, locks) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
-        let mut guards = Vec::new();
-        for number in 0..2 * KEYS {
-            let held = holder.lock(format!("job:{number}")).ttl(LONG).acquire();
-            guards.push(held.await.unwrap());
-        }
-        let runtimes: Vec<_> = (0..2)
-            .map(|_| {
-                tokio::runtime::Builder::new_multi_thread()
-                    .worker_threads(1)
-                    .enable_all()
-                    .build()
-            })
-            .map(Result::unwrap)
-            .collect();
-        let mut waiting = Vec::new();
-        for (which, runtime) in runtimes.iter().enumerate() {
-            let locks = locks.clone();
-            let wait = async move {
-                // Calls one after the other, so that this runtime has a connection of its own where
-                // there may be one.
-                for _ in 0..5 {
-                    locks.lock("own").run(async {}).await.unwrap();
-                }
-                // Several for each key, of whom some look again seldom.
-                let request = |number: usize| {
-                    let request = locks.lock(format!("job:{}", which * KEYS + number % KEYS));
-                    let request = request.ttl(LONG).wait(LONG);
-                    if number.is_multiple_of(2) {
-                        request.backoff(Duration::from_secs(50), Duration::from_secs(55))
-                    } else {
-                        request
-                    }
-                };
-                (0..KEYS * 3).map(|number| ask(request(number))).collect::<Vec<_>>()
-            };
-            waiting.extend(runtime.spawn(wait).await.unwrap());
-        }
-        lock_tests::eventually("all wait", LATE, async || {
-            (0..2 * KEYS).all(|number| server.queue_length(&format!("job:{number}")) == 1)
-        })
-        .await;
-        let mut subscribers = String::new();
-        lock_tests::eventually(&format!("there are at most {most} subscriptions"), SOON, async || {
-            subscribers = server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
-            (1..=most).contains(&subscribers.lines().count())
-        })
-        .await;
-        // One channel each, so that keys cost nothing there either.
-        assert!(
-            subscribers.lines().all(|line| line.contains(" sub=1 ")),
-            "{subscribers}"
-        );
-        drop(waiting);
-        for runtime in runtimes {
-            runtime.shutdown_background();
-        }
+    const KEYS: usize = 40;
+    let server = RedisServer::start();
+    let connect = async || LockManager::connect(&server.url()).await.unwrap();
+    let (holder, locks) = (connect().await, connect().await);
+    let mut guards = Vec::new();
+    for number in 0..KEYS {
+        let held = holder.lock(format!("job:{number}")).ttl(LONG).acquire();
+        guards.push(held.await.unwrap());
     }
+    let request = |number| locks.lock(format!("job:{}", number % KEYS)).ttl(LONG).wait(LONG);
+    let _waiting: Vec<_> = (0..KEYS * 3).map(|number| ask(request(number))).collect();
+    lock_tests::eventually("all wait", LATE, async || {
+        (0..KEYS).all(|number| server.queue_length(&format!("job:{number}")) == 1)
+    })
+    .await;
+    lock_tests::eventually("one connection listens on one channel", SOON, async || {
+        let subscribers = server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
+        subscribers.lines().count() == 1 && subscribers.contains(" sub=1 ")
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -65,10 +65,7 @@ async fn a_password_that_changed_on_the_server_costs_no_call() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let manager = vault.builder(&server.url()).connect().await.unwrap();
-    // More than once: then the caller's runtime has a connection of its own.
-    for _ in 0..10 {
-        works(&manager).await;
-    }
+    works(&manager).await;
     vault.change("second");
     protect(&server, "second");
     for _ in 0..10 {

@@ -10,12 +10,9 @@ use crate::support::{LATE, LONG};
 async fn far_away() -> (RedisServer, Proxy, LockManager) {
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(50));
-    // One connection, so that nobody opens another one meanwhile.
-    let builder = LockManager::builder().url(proxy.url()).connection_per_runtime(false);
-    let manager = builder.connect().await.unwrap();
-    // A busy machine may take its time for the first answers: the waiting is what `run` does by
-    // itself.
-    manager.lock("warm-up").run(async {}).await.unwrap();
+    let manager = LockManager::connect(proxy.url()).await.unwrap();
+    let guard = manager.lock("warm-up").acquire().await.unwrap();
+    guard.release().await.unwrap();
     (server, proxy, manager)
 }
 

@@ -28,6 +28,7 @@ mod lead;
 mod lost;
 mod lost_body;
 mod lost_reply;
+mod not_polled;
 mod once;
 mod outage;
 mod permissions;

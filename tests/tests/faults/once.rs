@@ -96,8 +96,8 @@ async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::ZERO).await;
         let proxy = &fixture.proxies()[0];
-        // The first look, the acquire, the look under the lock, and the release with the result.
-        for step in 1..=4 {
+        // The acquire, and the release with the result.
+        for step in 1..=2 {
             let runs = AtomicU32::new(0);
             proxy.lose_reply_to_the(step, &format!("job:{step}"));
             for locks in [fixture.manager(), fixture.another_manager()] {

@@ -13,7 +13,7 @@ const COMMANDS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PE
 /// The commands that wake-ups need.
 const WAKE_UPS: [&str; 3] = ["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 /// The commands that it takes to be served in turn. Locks work without.
-const LINE: [&str; 8] = ["TIME", "EXISTS", "RPUSH", "LPOP", "LINDEX", "LRANGE", "LSET", "LREM"];
+const LINE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
 const KEYS: &str = "~lock:*";
 const CHANNELS: &str = "&lock:*";
 
@@ -140,7 +140,7 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
     let server = RedisServer::start();
     let guide = include_str!("../../../lock-runtime/src/guide/servers.md");
     let (_, row) = guide
-        .split_once("several keys in one call | `")
+        .split_once("| `shared`, `permits` | `")
         .expect("the guide has the row");
     let (others, _) = row.split_once('`').expect("the commands end");
     let others: Vec<_> = others

@@ -80,10 +80,8 @@ async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
 #[tokio::test]
 async fn a_call_follows_its_address_to_the_new_primary() {
     let (old, new, proxy, manager) = moved().await;
-    for _ in 0..3 {
-        // Also over the connection of this runtime.
-        manager.lock("job").run(async {}).await.unwrap();
-    }
+    let guard = manager.lock("job").acquire().await.unwrap();
+    guard.release().await.unwrap();
     proxy.lead_to(&new);
     read_only(&old);
     let guard = within(ANSWER, "the call", manager.lock("job").try_acquire()).await;

@@ -189,7 +189,6 @@ fn a_guard_is_renewed_after_its_runtime_is_gone() {
     current_thread().block_on(until_renewed(guard.lease()));
 }
 
-/// The tasks of ours on the caller's runtime, beside `work` itself.
 #[test]
 fn a_shutdown_gives_bodies_their_time_though_its_caller_s_clock_is_paused() {
     let server = RedisServer::start();

@@ -246,7 +246,7 @@ async fn an_old_snapshot_does_not_slow_a_lock_down_and_is_reported() {
 
     let guard = hold(&locks, "a").await;
     let request = r#"{"do": "acquire", "names": ["lock:a"], "token": "00000000-0000-4000-8000-000000000000", "value": "",
-        "mode": "exclusive", "max_holders": 1, "ttl_ms": 1000, "calls": 1, "waited_ms": 0}"#;
+        "mode": "exclusive", "max_holders": 1, "ttl_ms": 1000, "calls": 1, "waited_ms": 0, "position_ms": 1500}"#;
     let release =
         r#"{"do": "release", "names": ["lock:a"], "token": "00000000-0000-4000-8000-000000000000", "keep_ms": 0}"#;
     let visited = server.sql(&format!(

@@ -42,7 +42,7 @@ async fn an_upgrade_keeps_the_locks_and_does_not_wait_for_a_tied_transaction() {
         tie(&transaction, guard.lease()).await.unwrap();
         sql(&fixture, "UPDATE distributed_lock.version SET version = 1, oldest_client = 1; DROP FUNCTION distributed_lock.conflict");
         assert!(is_taken(&connect(fixture.url()).await, "a").await);
-        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "7|2");
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "8|8");
         guard.release().await.unwrap();
     }).await;
 }
@@ -52,7 +52,7 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
     each_way(async |fixture| {
         sql(
             &fixture,
-            "UPDATE distributed_lock.version SET version = 8; ALTER TABLE distributed_lock.holder ADD note text",
+            "UPDATE distributed_lock.version SET version = 9; ALTER TABLE distributed_lock.holder ADD note text",
         );
         assert!(!is_taken(&connect(fixture.url()).await, "a").await);
         session(fixture.url(), "")
@@ -63,9 +63,9 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
         assert_eq!(
             sql(
                 &fixture,
-                "UPDATE distributed_lock.version SET oldest_client = 8 RETURNING version"
+                "UPDATE distributed_lock.version SET oldest_client = 9 RETURNING version"
             ),
-            "8"
+            "9"
         );
         assert_says(
             &LockManager::connect(fixture.url()).await.unwrap_err(),

@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use lock_tests::process::{self, Piped};
-use lock_tests::{RedisServer, Stopwatch};
+use lock_tests::{Fixture, RedisServer, Stopwatch, Topology, spawn, until_waited_for};
 
 /// A process that holds the lock `job`, and ends in this way when it is told to.
 fn holder(how: &str, server: &RedisServer) -> Piped {
@@ -70,5 +70,24 @@ fn a_server_that_hangs_holds_up_the_exit_for_a_second_at_most() {
         // Not less: it has tried.
         assert!(took >= Duration::from_millis(400), "{how}: {took:?}");
         assert!(stopwatch.elapsed() < Duration::from_secs(3), "{how}: {took:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_gets_the_lock_of_a_process_that_exits_or_stops_right_after_its_call() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+        for how in ["exit after a call", "SIGSTOP after a call"] {
+            let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
+            command.args(["exit", how, fixture.url()]);
+            let mut holder = Piped::spawn(command);
+            assert_eq!(holder.line(), "held", "{how}");
+            // The holder's ttl is ten minutes.
+            let waiter = spawn(fixture.manager().lock("job").wait(Duration::from_secs(20)).acquire());
+            until_waited_for(fixture.manager(), "job").await;
+            holder.write_line("");
+            let guard = waiter.await.unwrap();
+            guard.expect(how).release().await.unwrap();
+        }
     }
 }

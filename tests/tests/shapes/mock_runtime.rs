@@ -85,6 +85,7 @@ pub mod __private {
         pub max_hold: Option<Duration>,
         pub hold_at_least: Option<Duration>,
         pub continue_when_lost: bool,
+        pub compensate: bool,
         pub reentrant: bool,
         pub shared: bool,
         pub permits: Option<u32>,
@@ -110,6 +111,7 @@ pub mod __private {
                 max_hold: None,
                 hold_at_least: None,
                 continue_when_lost: false,
+                compensate: false,
                 reentrant: false,
                 shared: false,
                 permits: None,
@@ -141,6 +143,7 @@ pub mod __private {
             max_hold(it: Duration) = Some(it);
             hold_at_least(it: Duration) = Some(it);
             continue_when_lost() = true;
+            compensate() = true;
             reentrant() = true;
             shared() = true;
             permits(it: u32) = Some(it);

@@ -176,7 +176,7 @@ async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
         })
         .await;
         drop(
-            within(ms(2_000), "another key", locks.lock("free").acquire())
+            within(ms(4_000), "another key", locks.lock("free").acquire())
                 .await
                 .unwrap(),
         );

@@ -14,15 +14,6 @@ use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn a_crowd_that_does_not_wait_shares_its_refusals() {
-    let store = TestStore::with_rtt(ms(200));
-    let locks = manager(&store).await;
-    let calls = join_all((0..1_000).map(|_| locks.lock("a").try_acquire())).await;
-    assert_eq!(calls.iter().filter(|call| call.as_ref().unwrap().is_some()).count(), 1);
-    assert!(store.count(Method::Acquire) <= 20, "{}", store.count(Method::Acquire));
-}
-
-#[tokio::test]
 async fn a_call_does_not_share_a_refusal_that_is_older_than_itself() {
     let store = TestStore::with_rtt(ms(400));
     let locks = manager(&store).await;

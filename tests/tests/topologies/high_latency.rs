@@ -15,7 +15,8 @@ const RTT: Duration = Duration::from_millis(40);
 async fn assert_calls_go_the_distance(locks: &LockManager, proxies: &[Proxy]) {
     for key in ('a'..='h').map(|letter| format!("far:{letter}")) {
         let start = Instant::now();
-        locks.lock(&*key).wait(LATE).run(async {}).await.unwrap();
+        let guard = locks.lock(&*key).wait(LATE).acquire().await.unwrap();
+        guard.release().await.unwrap();
         assert!(start.elapsed() >= 2 * RTT, "{key}: {:?}", start.elapsed());
         assert!(proxies.iter().any(|proxy| proxy.requests_with(&key) > 0), "{key}");
     }

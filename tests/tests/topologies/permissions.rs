@@ -13,7 +13,7 @@ const LOCKS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PEXPI
 /// The commands that wake-ups need.
 const WAKE_UPS: [&str; 3] = ["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 /// The commands that it takes to be served in turn.
-const LINE: [&str; 8] = ["TIME", "EXISTS", "RPUSH", "LPOP", "LINDEX", "LRANGE", "LSET", "LREM"];
+const LINE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
 const PATTERNS: [&str; 2] = ["~lock:*", "&lock:*"];
 
 const USER: &str = "locker";
@@ -138,7 +138,7 @@ async fn replicas_need_wait() {
     };
     assert!(error.is_unavailable(), "{error:?}");
     assert!(error.to_string().contains("WAIT"), "{error}");
-    assert!(!replication.master.exists("lock:job"));
+    lock_tests::server::until_gone(&replication.master, "lock:job", ANSWER);
 }
 
 #[tokio::test]

@@ -3,17 +3,14 @@
 use lock_runtime::LockManager;
 use lock_tests::{RedlockGroup, eventually, spawn, within};
 
-use crate::redlock_runtime_connections::with_runtime_connections;
 use crate::support::{LATE, LONG, SOON, until_no_lock_is_left, works_again};
 
-/// Managers that ask from the lock thread, and over the connections of the caller's own runtime.
-async fn managers(group: &RedlockGroup) -> [LockManager; 2] {
-    let without = LockManager::builder().url(group.url()).connection_per_runtime(false);
-    let without = without.connect().await.unwrap();
-    works_again(&without, "warm-up").await.release().await.unwrap();
-    let managers = [without, with_runtime_connections(group).await];
+/// Returns a manager that has its connections.
+pub(crate) async fn connect(group: &RedlockGroup) -> LockManager {
+    let manager = LockManager::connect(group.url()).await.unwrap();
+    works_again(&manager, "warm-up").await.release().await.unwrap();
     until_no_lock_is_left(&group.members).await;
-    managers
+    manager
 }
 
 /// Freezes all, begins `call`, and waits until each member was sent something about `key` once
@@ -39,35 +36,31 @@ async fn all_are_asked<T: Send + 'static>(
 #[tokio::test]
 async fn all_members_are_asked_before_any_has_answered() {
     let group = RedlockGroup::behind_proxies(5);
-    for (number, manager) in managers(&group).await.into_iter().enumerate() {
-        let key = format!("job:{number}");
-        // Waits, so that an attempt that timed out on a loaded machine is retried.
-        let acquire = manager.lock(&*key).ttl(LONG).wait(LATE).acquire();
-        let guard = all_are_asked(&group, &key, acquire).await.unwrap();
-        eventually("every member has it", LATE, async || {
-            group.with_key(&format!("lock:{key}")).len() == 5
-        })
-        .await;
-        all_are_asked(&group, &key, guard.release()).await.unwrap();
-        until_no_lock_is_left(&group.members).await;
-    }
+    let (manager, key) = (connect(&group).await, "job");
+    // Waits, so that an attempt that timed out on a loaded machine is retried.
+    let acquire = manager.lock(key).ttl(LONG).wait(LATE).acquire();
+    let guard = all_are_asked(&group, key, acquire).await.unwrap();
+    eventually("every member has it", LATE, async || {
+        group.with_key(&format!("lock:{key}")).len() == 5
+    })
+    .await;
+    all_are_asked(&group, key, guard.release()).await.unwrap();
+    until_no_lock_is_left(&group.members).await;
 }
 
 #[tokio::test]
 async fn a_member_that_hangs_costs_calls_nothing() {
     let group = RedlockGroup::start(5);
-    let managers = managers(&group).await;
+    let manager = connect(&group).await;
     group.members[2].pause();
-    for manager in managers {
-        // A call that waited for the hung server would take a second, so fifty would time out.
-        let calls = async {
-            for number in 0..50 {
-                let request = manager.lock(format!("job:{number}")).ttl(LONG);
-                request.run(async {}).await.unwrap();
-            }
-        };
-        within(LATE, "fifty calls, one after the other", calls).await;
-    }
+    // A call that waited for the hung server would take a second, so fifty would time out.
+    let calls = async {
+        for number in 0..50 {
+            let request = manager.lock(format!("job:{number}")).ttl(LONG);
+            request.run(async {}).await.unwrap();
+        }
+    };
+    within(LATE, "fifty calls, one after the other", calls).await;
     group.members[2].resume();
     until_no_lock_is_left(&group.members).await;
 }

@@ -104,8 +104,7 @@ async fn an_acquire_and_a_release_ask_each_member_once() {
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
-        // While some members have no runtime connection yet, a member that was too late gets no
-        // request.
+        // A member that was too late gets no request.
         let all = tokio::time::timeout(Duration::from_secs(1), until_released(&group, 20)).await;
         let scripts = |member| calls(member, "evalsha") + calls(member, "eval");
         all.is_ok() && group.members.iter().all(|member| scripts(member) == 40)

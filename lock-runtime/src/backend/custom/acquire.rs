@@ -1,8 +1,4 @@
 //! Acquires a lock in a custom store.
-//!
-//! Only one acquire request per key is in flight. Callers that arrive during that request wait for
-//! it to finish. One of them then sends a new request. If the store refuses it, the others return
-//! the same refusal without sending their own.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::Shared;
 use super::client::{no_reply, panicked};
-use super::key_state::{KeyState, Refusal};
+use super::key_state::KeyState;
 use super::release::Release;
 use crate::backend::release_retries::LateRequest;
 use crate::backend::{
@@ -21,8 +17,6 @@ use crate::backend::{
 };
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
-use crate::fence::Fence;
-use crate::store::Ownership;
 
 const MAX_RECENT_KEYS: usize = 256;
 /// How long an acquire may keep its permit from `acquire_permits` while it waits for the store
@@ -30,7 +24,7 @@ const MAX_RECENT_KEYS: usize = 256;
 /// use up all permits, and block the acquires of all other keys.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
-type Task = JoinHandle<BackendResult<Option<Fence>>>;
+type Task = JoinHandle<BackendResult<Acquired>>;
 
 pub(super) async fn acquire(
     shared: &Arc<Shared>,
@@ -38,21 +32,14 @@ pub(super) async fn acquire(
     request: &AcquireRequest,
     timeout: Duration,
 ) -> BackendResult<Acquired> {
-    let (background, key) = (shared.client.background()?, shared.keys.get(claim.name()));
-    let requested = background.clock.now();
-    let pause = key.turn.lock().pause_left(request, requested);
-    if pause.is_some() && !request.is_repeated() {
-        return Ok(Acquired::Busy(Some(StoredLock::unknown(pause))));
-    }
+    let background = shared.client.background()?;
     let acquire = Arc::new(Acquire {
         shared: Arc::clone(shared),
-        arrived_after: key.acquires.load(Ordering::Acquire),
-        key,
+        key: shared.keys.get(claim.name()),
         token: claim.value.text().into(),
-        ttl: request.ttl,
+        request: *request,
         timeout,
         stall_timeout: background.latency.at_least(STALL_TIMEOUT.1),
-        is_repeated: request.is_repeated(),
         is_decided: AtomicBool::new(false),
     });
     let mut guard = CleanupGuard {
@@ -66,84 +53,52 @@ pub(super) async fn acquire(
     let joined = joined.map_err(|_| no_reply())?;
     guard.task = None;
     let reply = joined.map_err(panicked).and_then(|reply| reply);
-    guard.must_release = !matches!(reply, Ok(Some(_))) && acquire.may_hold(&reply);
-    let key = &acquire.key;
-    let Some(fence) = reply? else {
-        if request.queue.is_some() {
-            key.record_refusal_of(claim.value.token);
-            key.refused.notify_one();
-        }
-        return Ok(Acquired::Busy(Some(StoredLock::unknown(None))));
-    };
-    key.turn.lock().record_grant(request, requested);
-    let mut recent_keys = shared.recent_keys.lock();
-    recent_keys.truncate(MAX_RECENT_KEYS - 1);
-    recent_keys.push_front(Arc::clone(key));
-    Ok(Acquired::granted(Fences::one(fence)))
+    guard.must_release = reply.is_err() && acquire.may_hold(&reply);
+    reply
 }
 
 /// One acquire, shared by its caller and its task on the store's thread.
 struct Acquire {
     shared: Arc<Shared>,
     key: Arc<KeyState>,
-    /// How many acquires of the key had begun when this one arrived. Instead of calling the store,
-    /// this acquire may reuse another acquire's refusal, but only if that acquire has a higher
-    /// number. An older refusal may be out of date.
-    arrived_after: u64,
     token: Arc<str>,
-    ttl: Duration,
+    request: AcquireRequest,
     timeout: Duration,
-    /// How long this acquire may block other acquires of the same key.
+    /// After this long without a reply, a request probably hangs.
     stall_timeout: Duration,
-    /// True if `token` already holds the lock, so this acquire only resets the ttl.
-    is_repeated: bool,
     /// Set by the task just before it calls the store, or by the caller when it gives up. If the
     /// caller is first, the task sends nothing.
     is_decided: AtomicBool,
 }
 
 impl Acquire {
-    async fn run(self: Arc<Self>) -> BackendResult<Option<Fence>> {
-        let last_refusal = self.key.last_refusal.lock().await;
-        if let Some(refusal) = &*last_refusal
-            && refusal.number > self.arrived_after
-            && !self.is_repeated
-        {
-            let error = refusal.error.as_ref();
-            return error.map_or(Ok(None), |error| Err(error.without_source()));
+    async fn run(self: Arc<Self>) -> BackendResult<Acquired> {
+        let (client, key, background) = (&self.shared.client, &self.key, self.shared.client.background()?);
+        self.shared.finish_releases(key, self.stall_timeout).await?;
+        let requested = background.clock.now();
+        if let Some(pause) = key.turn.lock().pause_left(&self.request, requested) {
+            return Ok(Acquired::refused(StoredLock::unknown(Some(pause))));
         }
-        let number = self.key.acquires.fetch_add(1, Ordering::AcqRel) + 1;
-        let (reply, last_refusal) = holding_for(self.stall_timeout, last_refusal, self.request(number)).await;
-        if let Some(mut last_refusal) = last_refusal.filter(|_| !matches!(reply, Ok(Some(_)))) {
-            let error = reply.as_ref().err().map(|error| error.without_source());
-            *last_refusal = Some(Refusal { number, error });
-        }
-        reply
-    }
-
-    async fn request(&self, number: u64) -> BackendResult<Option<Fence>> {
-        let (client, name) = (&self.shared.client, &self.key.name);
-        self.shared.finish_releases(&self.key, self.stall_timeout).await?;
         let permit = self.shared.acquire_permits.acquire().await;
-        let permit_timeout = client.background()?.latency.at_least(PERMIT_TIMEOUT);
         if self.is_decided.swap(true, Ordering::AcqRel) {
             return Err(no_reply());
         }
-        let request = client.call(self.timeout, client.store.try_acquire(name, &self.token, self.ttl));
-        let mut fence = holding_for(permit_timeout, permit, request).await.0?;
-        // `is_repeated` means that this token already holds the lock, and acquires it again only to
-        // reset the ttl. A store may accept that `try_acquire` without resetting the ttl, so call
-        // `renew` too.
-        if self.is_repeated && fence.is_some() {
-            let renew = client.store.renew(name, &self.token, self.ttl);
-            if client.call(self.timeout, renew).await? != Ownership::Held {
-                fence = None;
+        let request = client.store.try_acquire(&key.name, &self.token, self.request.ttl);
+        let permit_timeout = background.latency.at_least(PERMIT_TIMEOUT);
+        // This task may outlive the manager, and must not keep its thread alive.
+        drop(background);
+        let Some(fence) = holding_for(permit_timeout, permit, client.call(self.timeout, request)).await? else {
+            key.turn.lock().record_refusal();
+            if self.request.queue.is_some() {
+                key.refused.notify_one();
             }
-        }
-        if fence.is_none() {
-            self.key.turn.lock().record_refusal(number);
-        }
-        Ok(fence)
+            return Ok(Acquired::refused(StoredLock::unknown(None)));
+        };
+        key.turn.lock().record_grant(requested);
+        let mut recent_keys = self.shared.recent_keys.lock();
+        recent_keys.truncate(MAX_RECENT_KEYS - 1);
+        recent_keys.push_front(Arc::clone(key));
+        Ok(Acquired::granted(Fences::one(fence)))
     }
 
     fn begin_release(&self) -> Arc<Release> {
@@ -151,25 +106,23 @@ impl Acquire {
     }
 
     /// Returns true if, given `reply`, this acquire may hold the lock or may still get it.
-    fn may_hold(&self, reply: &BackendResult<Option<Fence>>) -> bool {
+    fn may_hold(&self, reply: &BackendResult<Acquired>) -> bool {
         let was_sent = self.is_decided.load(Ordering::Acquire);
         match reply {
-            Ok(fence) => fence.is_some(),
-            Err(error) => self.is_repeated || (was_sent && error.applied == Applied::Unknown),
+            Ok(reply) => matches!(reply, Acquired::Granted { .. }),
+            Err(error) => was_sent && error.applied == Applied::Unknown,
         }
     }
 }
 
-/// Awaits `future`, and keeps `guard` for at most `time`. Returns the future's output, and also the
-/// guard if the future finished within `time`. A slower future still runs to completion, after the
-/// guard is dropped.
-async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> (T, Option<G>) {
+/// Awaits `future`, and keeps `guard` for at most `time`.
+async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     if let Ok(output) = tokio::time::timeout(time, future.as_mut()).await {
-        return (output, Some(guard));
+        return output;
     }
     drop(guard);
-    (future.await, None)
+    future.await
 }
 
 /// When dropped, releases in the background whatever the acquire may have locked.
@@ -188,10 +141,7 @@ impl Drop for CleanupGuard<'_> {
         }
         let mut task = self.task.take();
         if let Some(unsent) = task.take_if(|_| !acquire.is_decided.swap(true, Ordering::AcqRel)) {
-            unsent.abort();
-            if !acquire.is_repeated {
-                return;
-            }
+            return unsent.abort();
         }
         let release = acquire.begin_release();
         let late = match task {
@@ -201,7 +151,10 @@ impl Drop for CleanupGuard<'_> {
                 LateRequest::Possible
             }
         };
-        acquire.shared.releases.give_up(acquire.ttl, late, release.sender());
+        acquire
+            .shared
+            .releases
+            .give_up(acquire.request.ttl, late, release.sender());
     }
 }
 
@@ -211,7 +164,9 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
     let shared = &acquire.shared;
     let deadline = deadline(&shared.client.runtime, acquire.stall_timeout)?;
     match deadline.limit(&mut task).await {
-        Ok(Ok(Ok(Some(_)))) => return release.send(AfterRelease::Nothing, acquire.stall_timeout).await,
+        Ok(Ok(Ok(Acquired::Granted { .. }))) => {
+            return release.send(AfterRelease::Nothing, acquire.stall_timeout).await;
+        }
         Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
         Ok(_) => {}
         // The reply may never come, so stop waiting. The error below makes the caller send a
@@ -227,8 +182,11 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
 }
 
 async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
-    if let Ok(Ok(Some(_))) = task.await {
+    if let Ok(Ok(Acquired::Granted { .. })) = task.await {
         let send = acquire.begin_release().sender();
-        acquire.shared.releases.give_up(acquire.ttl, LateRequest::None, send);
+        acquire
+            .shared
+            .releases
+            .give_up(acquire.request.ttl, LateRequest::None, send);
     }
 }

@@ -1,14 +1,11 @@
 //! Per-key state, shared by a manager's requests and waiters.
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use tokio::sync::{Notify, watch};
-use uuid::Uuid;
 
 use super::turn::Turn;
-use crate::backend::BackendError;
 use crate::backend::notifier::Notifier;
 use crate::mutex::Mutex;
 
@@ -25,8 +22,7 @@ impl KeyStates {
         let state = Arc::new(KeyState {
             name: name.into(),
             all: self.clone(),
-            acquires: AtomicU64::new(0),
-            last_refusal: tokio::sync::Mutex::default(),
+            finishing: tokio::sync::Mutex::default(),
             releases: Mutex::default(),
             waiters: Arc::default(),
             refused: Notify::new(),
@@ -41,12 +37,8 @@ impl KeyStates {
 pub(super) struct KeyState {
     pub(super) name: Arc<str>,
     all: KeyStates,
-    /// How many acquires have begun. Each acquire uses the new count as its number.
-    pub(super) acquires: AtomicU64,
-    /// The result of the last acquire that was refused or failed. An acquire holds this mutex
-    /// during its request to the store. Concurrent acquires of the key therefore wait, and can
-    /// reuse its refusal instead of sending their own requests.
-    pub(super) last_refusal: tokio::sync::Mutex<Option<Refusal>>,
+    /// Held by the acquire that waits for `releases`, so that only one resends those that failed.
+    pub(super) finishing: tokio::sync::Mutex<()>,
     /// The owner tokens that this manager has given up, but that may still hold the lock.
     releases: Mutex<Vec<PendingRelease>>,
     pub(super) waiters: Arc<Notifier>,
@@ -59,17 +51,9 @@ pub(super) struct KeyState {
 
 #[derive(Default)]
 pub(super) struct Watchers {
-    /// The claims that have subscribed to this key, by owner token. A claim's entry is true once
-    /// that claim has found the lock held.
-    pub(super) claims: HashMap<Uuid, bool>,
+    pub(super) count: usize,
     /// True while the task in `watch.rs` runs.
     pub(super) has_task: bool,
-}
-
-/// An acquire that was refused or has failed.
-pub(super) struct Refusal {
-    pub(super) number: u64,
-    pub(super) error: Option<BackendError>,
 }
 
 #[derive(Clone)]
@@ -102,14 +86,6 @@ impl KeyState {
         let mut releases = self.releases.lock();
         releases.retain(PendingRelease::is_pending);
         releases.clone()
-    }
-
-    /// Records that the claim with this `token` found the lock held. From now on, a release wakes
-    /// the claim.
-    pub(super) fn record_refusal_of(&self, token: Uuid) {
-        if let Some(was_refused) = self.watchers.lock().claims.get_mut(&token) {
-            *was_refused = true;
-        }
     }
 
     pub(super) fn confirm_release(&self, token: &str) {

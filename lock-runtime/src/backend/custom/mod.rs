@@ -30,8 +30,8 @@ use super::notifier::Notifier;
 use super::release_retries::ReleaseRetries;
 use super::settings::BackendSettings;
 use super::{
-    AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
+    AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
+    Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
 };
 use crate::background::join_all::join_all;
 use crate::background::log_throttle::LogThrottle;
@@ -139,15 +139,15 @@ impl Backend for CustomBackend {
         Box::pin(join_all(renewals))
     }
 
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
+    fn release<'a>(&'a self, claim: &'a Claim, request: super::Release, ttl: Duration) -> BackendFuture<'a, Released> {
         let release = Release::begin(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
-        Box::pin(self.0.releases.release(after, ttl, release.sender()))
+        Box::pin(self.0.releases.release(request.after, ttl, release.sender()))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
-            SubscribeTo::Grant(claim) => AnyOf::each_lock(claim, |part| self.subscribe_claim(part)),
-            // The other subscriptions are for jobs, which a custom store does not support.
+            SubscribeTo::Release(name) => self.subscribe_release(name),
+            // A custom store has neither wait queues nor jobs.
             _ => Box::new(Arc::<Notifier>::default().subscribe()),
         }
     }

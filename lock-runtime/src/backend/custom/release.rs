@@ -1,7 +1,6 @@
 //! Releases a lock in a store, and cleans up after an acquire that was cancelled or has failed.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -64,9 +63,8 @@ impl Release {
     /// even if the caller stops polling `send`.
     fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
         if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
-            let (acquires, now) = (self.key.acquires.load(Ordering::Acquire), background.clock.now());
-            let latency = background.latency.get();
-            self.key.turn.lock().record_release(acquires, latency, now);
+            let (latency, now) = (background.latency.get(), background.clock.now());
+            self.key.turn.lock().record_release(latency, now);
             self.key.waiters.notify();
         }
         match &reply {
@@ -95,6 +93,7 @@ impl Shared {
     /// Call this before an acquire of `key`. If it fails, do not send the acquire: that could add
     /// yet another pending release.
     pub(super) async fn finish_releases(&self, key: &KeyState, stall_timeout: Duration) -> BackendResult<()> {
+        let _finishing = key.finishing.lock().await;
         for mut release in key.pending_releases() {
             let ended = release.state.wait_for(|state| *state != ReleaseState::InFlight);
             let has_failed = match tokio::time::timeout(stall_timeout * 2, ended).await {

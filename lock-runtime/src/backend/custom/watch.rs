@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio_util::task::AbortOnDropHandle;
-use uuid::Uuid;
 
 use super::client::{failed, panicked};
 use super::key_state::KeyState;
 use super::{CustomBackend, Shared};
 use crate::backend::notifier::NotifierSubscription;
-use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Claim, Notification, Subscription};
+use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Notification, Subscription};
 use crate::background::clock::Clock;
 use crate::telemetry;
 
@@ -28,11 +27,10 @@ const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl CustomBackend {
-    /// Subscribes `claim` to releases of its lock. The claim must have only one key.
-    pub(super) fn subscribe_claim(&self, claim: &Claim) -> Box<dyn Subscription> {
-        let (key, token) = (self.0.keys.get(claim.name()), claim.value.token);
+    pub(super) fn subscribe_release(&self, name: &str) -> Box<dyn Subscription> {
+        let key = self.0.keys.get(name);
         let mut watchers = key.watchers.lock();
-        watchers.claims.insert(token, false);
+        watchers.count += 1;
         if !watchers.has_task
             && let Ok(background) = self.0.client.background()
         {
@@ -47,15 +45,13 @@ impl CustomBackend {
         }
         drop(watchers);
         let releases = key.waiters.subscribe();
-        Box::new(KeySubscription { key, token, releases })
+        Box::new(KeySubscription { key, releases })
     }
 }
 
-/// Wakes a claim on a key's release only if the claim found that key held. Otherwise a multi-key
-/// claim would wake itself by releasing its other keys after a failed attempt.
+/// Keeps the watch of a key open.
 struct KeySubscription {
     key: Arc<KeyState>,
-    token: Uuid,
     releases: NotifierSubscription,
 }
 
@@ -65,17 +61,13 @@ impl Subscription for KeySubscription {
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        if self.key.watchers.lock().claims.get(&self.token) == Some(&true) {
-            self.releases.notified()
-        } else {
-            Box::pin(pending())
-        }
+        self.releases.notified()
     }
 }
 
 impl Drop for KeySubscription {
     fn drop(&mut self) {
-        self.key.watchers.lock().claims.remove(&self.token);
+        self.key.watchers.lock().count -= 1;
     }
 }
 
@@ -83,7 +75,7 @@ async fn until_idle(key: &KeyState, clock: Clock) {
     loop {
         clock.sleep_until(clock.now().plus(IDLE_TIMEOUT)).await;
         let mut watchers = key.watchers.lock();
-        if watchers.claims.is_empty() {
+        if watchers.count == 0 {
             watchers.has_task = false;
             return;
         }

@@ -12,12 +12,12 @@ use super::jobs::NamespaceJobs;
 use super::origin::Origin;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, OwnerToken, Released, Renewed,
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, OwnerToken, Refusal, Release, Released,
+    Renewed, Successor,
 };
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
-use crate::key::Key;
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
@@ -35,17 +35,19 @@ struct LockTableState {
     /// The locks by name, sorted so that `list` can return them in pages. Expired locks may stay
     /// here until the next `sweep`.
     locks: BTreeMap<Box<str>, Lock>,
-    /// The notifier for each lock name or job channel. An entry without subscribers stays until the
-    /// next `sweep`.
+    /// The notifier for each lock name, job channel, or owner token of a waiter. An entry without
+    /// subscribers stays until the next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
     origin: Origin,
     /// The last fencing token issued for any lock.
     last_fence: u64,
     /// The cached results and their expiry times.
     #[cfg(feature = "once")]
-    results: HashMap<String, (String, BootInstant)>,
+    results: HashMap<String, (Arc<str>, BootInstant)>,
     /// The owner tokens of recently force-released locks, and who released them.
     released_by_force: VecDeque<(Uuid, String)>,
+    /// The notifiers to call once the mutex is unlocked, because waking a task runs executor code.
+    pending: Vec<Arc<Notifier>>,
     /// Unused entries are removed when `locks` or `topics` reaches this size.
     sweep_at: usize,
 }
@@ -71,13 +73,7 @@ struct WaitEntry {
     /// When the first call of this process started waiting.
     since: BootInstant,
     valid_until: BootInstant,
-    /// How many times the lock was granted to a call that started waiting later.
-    passes: u32,
 }
-
-/// How many times later calls may overtake a waiter for an exclusive lock. If they could never
-/// overtake, the queue entry that a cancelled waiter leaves behind would block a free lock.
-const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
 /// How many force-releases are remembered, so that a holder can look up who released its lock.
@@ -112,47 +108,60 @@ impl LockTable {
         jobs.values().any(|jobs| jobs.has_jobs())
     }
 
+    /// Calls `change` under the mutex, and then notifies the subscribers.
+    fn change<T>(&self, change: impl FnOnce(&mut LockTableState) -> T) -> T {
+        let mut state = self.state();
+        let output = change(&mut state);
+        let pending = std::mem::take(&mut state.pending);
+        drop(state);
+        pending.iter().for_each(|topic| topic.notify());
+        output
+    }
+
     /// Grants all of the claim's locks, unless another claim blocks one of them.
     pub(super) fn acquire(&self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
-        let mut state = self.state();
-        let since = now.minus(request.waited);
-        let refused = |key: &Key| {
-            let lock = state.locks.get_mut(key.name());
-            lock.is_some_and(|lock| !lock.admits(&claim.value, since, now))
-        };
-        let refused_index = claim.keys.all().iter().position(refused);
-        let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
-        // A claim with several keys waits only in the queue of the key that blocks it. An earlier
-        // request may have queued it for another key, so remove it from those queues.
-        let mut left = Vec::new();
-        let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
-        for key in others.take_while(|_| request.is_repeated()) {
-            if state.leave_queue(key.name(), claim) {
-                left.extend(state.topic(key.name()));
+        self.change(|state| {
+            #[cfg(feature = "once")]
+            if request.max_result_len.is_some()
+                && let Some((result, _)) = state.results.get(claim.name()).filter(|(_, until)| *until > now)
+            {
+                let result = Arc::clone(result);
+                state.leave_queue(claim.name(), &claim.value, now);
+                return Acquired::Cached(Some(result));
             }
-        }
-        let reply = match refused_index {
-            Some(index) => state.refuse(claim, index, request, now),
-            None => {
-                state.sweep(now);
-                for key in claim.keys.all() {
-                    let holder = LockHolder {
-                        value: claim.value.clone(),
-                        expires: now.plus(request.ttl),
-                    };
-                    state.add_holder(key.name(), holder, since);
-                }
-                Acquired::Granted {
-                    fences: state.next_fences(now, request.fences()),
-                    free_permits: state.free_permits(claim),
+            let (keys, mut since) = (claim.keys.all(), now.minus(request.waited));
+            for lock in keys.iter().filter_map(|key| state.locks.get(key.name())) {
+                since = lock
+                    .waiting_index(&claim.value)
+                    .map_or(since, |own| lock.waiting[own].since);
+            }
+            let mut holders = Vec::new();
+            for (key_index, key) in keys.iter().enumerate() {
+                let lock = state.locks.get_mut(key.name());
+                let holder = lock.and_then(|lock| lock.refusal(&claim.value, since, now));
+                holders.extend(holder.map(|holder| StoredLock { key_index, ..holder }));
+            }
+            if holders.is_empty() {
+                return state.grant(claim, request, now);
+            }
+            if let Some(queue) = request.queue {
+                for (index, key) in keys.iter().enumerate() {
+                    let has_position = |lock: &Lock| lock.waiting_index(&claim.value).is_some();
+                    let keeps = queue.keeps_free_keys && state.locks.get(key.name()).is_some_and(has_position);
+                    if keeps || holders.iter().any(|holder| holder.key_index == index) {
+                        state.locks.entry(key.name().into()).or_default().join(WaitEntry {
+                            value: claim.value.clone(),
+                            calls: queue.calls,
+                            since,
+                            valid_until: now.plus(queue.position_ttl),
+                        });
+                    } else {
+                        state.leave_queue(key.name(), &claim.value, now);
+                    }
                 }
             }
-        };
-        drop(state);
-        for topic in left {
-            topic.notify();
-        }
-        reply
+            Acquired::Refused(Refusal { holders, arrival: None })
+        })
     }
 
     pub(super) fn renew(&self, claim: &Claim, ttl: Duration, now: BootInstant) -> Renewed {
@@ -167,23 +176,29 @@ impl LockTable {
         Renewed::Extended
     }
 
-    pub(super) fn release(&self, claim: &Claim, after: AfterRelease, now: BootInstant) -> Released {
-        let mut state = self.state();
-        let was_waiting = claim.is_contended && state.leave_queue(claim.name(), claim);
-        let lock = state.locks.get_mut(claim.name());
-        let (released, is_unused) = lock.map_or((Released::Missing, false), |lock| {
-            (lock.release(&claim.value, after, now), !lock.is_used(now))
-        });
-        if is_unused {
-            state.locks.remove(claim.name());
-        }
-        let is_changed = was_waiting || released == Released::Done;
-        let topic = state.topic(claim.name()).filter(|_| is_changed);
-        drop(state);
-        if let Some(topic) = topic {
-            topic.notify();
-        }
-        released
+    pub(super) fn release(&self, claim: &Claim, release: Release, now: BootInstant) -> Released {
+        self.change(|state| {
+            let Some(lock) = state.locks.get_mut(claim.name()) else {
+                return Released::Missing;
+            };
+            let released = lock.release(&claim.value, release.after, now);
+            if let Some(successor) = release.successor {
+                lock.join(WaitEntry {
+                    value: successor.value,
+                    calls: successor.calls,
+                    since: now.minus(successor.waited),
+                    valid_until: now.plus(Successor::POSITION_TTL),
+                });
+            }
+            // With `hold_at_least`, the first waiter must learn when the lock will be free.
+            let first = lock.waiting.first().filter(|_| release.after != AfterRelease::Nothing);
+            if let Some(token) = first.map(|first| first.value.token.to_string()) {
+                state.notify(&token);
+            }
+            state.notify(claim.name());
+            state.settle(claim.name(), now);
+            released
+        })
     }
 
     pub(super) fn inspect(&self, name: &str, now: BootInstant) -> Option<HeldLock> {
@@ -205,26 +220,21 @@ impl LockTable {
     }
 
     pub(super) fn force_release(&self, name: &str, by: &str, only: Option<&str>, now: BootInstant) -> bool {
-        let mut state = self.state();
-        let lock = state.held_lock(name, now);
-        let oldest = lock.as_ref().and_then(|lock| lock.holders.first());
-        if only.is_some_and(|only| oldest.is_none_or(|holder| holder.value.token.to_string() != only)) {
-            return false;
-        }
-        let holders = lock.map(|lock| std::mem::take(&mut lock.holders)).unwrap_or_default();
-        for holder in &holders {
-            state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
-            state.released_by_force.push_front((holder.value.token, by.to_owned()));
-        }
-        if state.locks.get(name).is_some_and(Lock::is_empty) {
-            state.locks.remove(name);
-        }
-        let topic = state.topic(name);
-        drop(state);
-        if let Some(topic) = topic {
-            topic.notify();
-        }
-        !holders.is_empty()
+        self.change(|state| {
+            let lock = state.held_lock(name, now);
+            let oldest = lock.as_ref().and_then(|lock| lock.holders.first());
+            if only.is_some_and(|only| oldest.is_none_or(|holder| holder.value.token.to_string() != only)) {
+                return false;
+            }
+            let holders = lock.map(|lock| std::mem::take(&mut lock.holders)).unwrap_or_default();
+            for holder in &holders {
+                state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
+                state.released_by_force.push_front((holder.value.token, by.to_owned()));
+            }
+            state.notify(name);
+            state.settle(name, now);
+            !holders.is_empty()
+        })
     }
 
     pub(super) fn released_by(&self, token: Uuid) -> Option<String> {
@@ -240,17 +250,10 @@ impl LockTable {
         let holds = lock.is_some_and(|lock| lock.holder_index(&claim.value).is_some());
         if holds {
             state.results.retain(|_, (_, until)| *until > now);
-            let stored = (result.to_owned(), now.plus(result_ttl));
+            let stored = (result.into(), now.plus(result_ttl));
             state.results.insert(claim.name().to_owned(), stored);
         }
         holds
-    }
-
-    #[cfg(feature = "once")]
-    pub(super) fn load_result(&self, name: &str, now: BootInstant) -> Option<String> {
-        let state = self.state();
-        let (result, _) = state.results.get(name).filter(|(_, until)| *until > now)?;
-        Some(result.clone())
     }
 
     #[cfg(feature = "once")]
@@ -274,10 +277,7 @@ impl LockTable {
 
     #[cfg(feature = "queue")]
     pub(super) fn notify(&self, name: &str) {
-        let topic = self.state().topic(name);
-        if let Some(topic) = topic {
-            topic.notify();
-        }
+        self.change(|state| state.notify(name));
     }
 }
 
@@ -302,69 +302,62 @@ impl LockTableState {
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Adds a holder, or replaces the one with the same owner token. `since` is when the new holder
-    /// started waiting. The holder overtakes every waiter that has waited at least as long, so
-    /// their `passes` are incremented.
-    fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
+    /// Makes the claim a holder of all its locks. If it is one already, resets its ttl.
+    fn grant(&mut self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
+        self.sweep(now);
+        let mut most_holders = 0;
+        for key in claim.keys.all() {
+            let lock = self.locks.entry(key.name().into()).or_default();
+            lock.holders.retain(|other| other.value.token != claim.value.token);
+            lock.holders.reserve_exact(usize::from(lock.holders.is_empty()));
+            lock.holders.push(LockHolder {
+                value: claim.value.clone(),
+                expires: now.plus(request.ttl),
+            });
+            most_holders = most_holders.max(lock.holders.len());
+            if !lock.waiting.is_empty() {
+                self.leave_queue(key.name(), &claim.value, now);
+            }
+        }
+        let free_permits = match claim.value.mode {
+            LockMode::Permits(permits) => permits.saturating_sub(u32::try_from(most_holders).unwrap_or(u32::MAX)),
+            LockMode::Exclusive | LockMode::Shared => 0,
+        };
+        let fences = self.next_fences(now, request.fences());
+        Acquired::Granted { fences, free_permits }
+    }
+
+    fn leave_queue(&mut self, name: &str, value: &OwnerToken, now: BootInstant) {
+        if let Some(lock) = self.locks.get_mut(name)
+            && let Some(index) = lock.waiting_index(value)
+        {
+            lock.waiting.remove(index);
+            self.settle(name, now);
+        }
+    }
+
+    /// Notifies the waiters that can get the lock now. Removes the lock if it is unused.
+    fn settle(&mut self, name: &str, now: BootInstant) {
         let Some(lock) = self.locks.get_mut(name) else {
-            self.locks.entry(name.into()).or_default().holders = vec![holder];
             return;
         };
-        for passed in lock.waiting.iter_mut().filter(|waiting| waiting.since <= since) {
-            passed.passes = passed.passes.saturating_add(1);
+        lock.remove_expired(now);
+        if !lock.is_used(now) {
+            return drop(self.locks.remove(name));
         }
-        lock.holders.retain(|other| other.value.token != holder.value.token);
-        lock.holders.push(holder);
+        let front = lock
+            .waiting
+            .iter()
+            .take_while(|entry| lock.admits(&entry.value, entry.since));
+        let tokens: Vec<_> = front.map(|entry| entry.value.token.to_string()).collect();
+        tokens.iter().for_each(|token| self.notify(token));
     }
 
-    /// Returns how many semaphore permits are still free, or 0 if the claim is not for a semaphore.
-    /// With several keys, the key with the fewest free permits counts.
-    fn free_permits(&self, claim: &Claim) -> u32 {
-        let LockMode::Permits(permits) = claim.value.mode else {
-            return 0;
-        };
-        let locks = claim.keys.all().iter().filter_map(|key| self.locks.get(key.name()));
-        let holders = locks.map(|lock| lock.holders.len()).max().unwrap_or(0);
-        permits.saturating_sub(u32::try_from(holders).unwrap_or(u32::MAX))
+    fn notify(&mut self, name: &str) {
+        self.pending.extend(self.topic(name));
     }
 
-    /// Builds the reply for a claim that cannot get its key at `key_index`. If `request.queue` is
-    /// set, also adds the claim to that key's wait queue, or refreshes its entry there.
-    fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
-        let name = claim.keys.all()[key_index].name();
-        let lock = self.locks.entry(name.into()).or_default();
-        let holder = lock.in_the_way_of(&claim.value, key_index, now);
-        let Some(queue) = request.queue else {
-            return Acquired::Busy(holder);
-        };
-        let position = WaitEntry {
-            value: claim.value.clone(),
-            calls: queue.calls,
-            since: now.minus(request.waited),
-            valid_until: now.plus(queue.position_ttl),
-            passes: 0,
-        };
-        if let Some(index) = lock.waiting_index(&claim.value) {
-            let own = &mut lock.waiting[index];
-            (own.value, own.calls, own.valid_until) = (position.value, position.calls, position.valid_until);
-        } else {
-            let earlier = lock.waiting.iter().rposition(|waiting| waiting.since <= position.since);
-            lock.waiting.insert(earlier.map_or(0, |index| index + 1), position);
-        }
-        Acquired::Queued(holder)
-    }
-
-    fn leave_queue(&mut self, name: &str, claim: &Claim) -> bool {
-        let Some(lock) = self.locks.get_mut(name) else {
-            return false;
-        };
-        let before = lock.waiting.len();
-        lock.waiting.retain(|waiting| waiting.value.token != claim.value.token);
-        lock.waiting.len() < before
-    }
-
-    /// Returns the notifier for `name`, or `None` if there are no subscribers. Release the
-    /// table's mutex before calling `notify`, because waking a task runs executor code.
+    /// Returns the notifier for `name`, or `None` if there are no subscribers.
     fn topic(&self, name: &str) -> Option<Arc<Notifier>> {
         self.topics.get(name).and_then(Weak::upgrade)
     }
@@ -393,43 +386,67 @@ impl Lock {
         self.waiting.iter().position(|entry| entry.value.token == value.token)
     }
 
-    fn is_empty(&self) -> bool {
-        self.holders.is_empty() && self.waiting.is_empty()
-    }
-
     fn is_used(&self, now: BootInstant) -> bool {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
 
-    /// Returns true if the claim with the owner token `value` holds the lock or can acquire it now.
-    /// `since` is when the claim started waiting.
-    fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
+    fn remove_expired(&mut self, now: BootInstant) {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);
-        if self.holder_index(value).is_some() {
-            return true;
-        }
-        let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
-        if !self.holders.iter().all(|holder| shares(&holder.value)) {
-            return false;
-        }
-        let place = self.waiting_index(value).unwrap_or(self.waiting.len());
-        let mut ahead = self.waiting[..place].iter().filter(|waiting| waiting.since <= since);
-        if value.mode == LockMode::Exclusive {
-            return ahead.all(|waiting| waiting.passes < MAX_PASSES);
-        }
-        let mut holders = self.holders.len();
-        for waiting in ahead {
-            if !shares(&waiting.value) || !waiting.value.mode.allows(holders) {
-                return false;
+    }
+
+    /// Adds an entry behind all that are at least as old, or refreshes it.
+    fn join(&mut self, entry: WaitEntry) {
+        match self.waiting_index(&entry.value) {
+            Some(own) => (self.waiting[own].calls, self.waiting[own].valid_until) = (entry.calls, entry.valid_until),
+            None => {
+                let index = self.waiting.partition_point(|other| other.since <= entry.since);
+                self.waiting.insert(index, entry);
             }
-            holders += 1;
         }
-        value.mode.allows(holders)
+    }
+
+    /// The rule of [`Backend::acquire`](crate::backend::Backend::acquire), for a claim that has
+    /// waited `since`.
+    fn admits(&self, value: &OwnerToken, since: BootInstant) -> bool {
+        let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
+        let is_older = |entry: &&WaitEntry| entry.value.token != value.token && entry.since <= since;
+        let older = || self.waiting.iter().take_while(is_older);
+        let holders = self.holders.len();
+        let still_fits = |(ahead, entry): (usize, &WaitEntry)| holders + ahead + 1 < entry.value.mode.capacity();
+        self.holders.iter().all(|holder| shares(&holder.value))
+            && older().all(|entry| shares(&entry.value))
+            && older().enumerate().all(still_fits)
+            && holders + older().count() < value.mode.capacity()
+    }
+
+    /// Returns who is in the way of the claim `value`, or `None` if it can have this lock.
+    /// `remaining` is the time until that may change by itself.
+    fn refusal(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> Option<StoredLock> {
+        self.remove_expired(now);
+        if self.holder_index(value).is_some() || self.admits(value, since) {
+            return None;
+        }
+        let Some(oldest) = self.stored(now) else {
+            return self.waiting.first().map(|first| StoredLock {
+                value: first.value.text(),
+                ..StoredLock::unknown(Some(first.valid_until.since(now)))
+            });
+        };
+        let sharing = self
+            .holders
+            .iter()
+            .filter(|holder| holder.value.mode.is_compatible(value.mode));
+        let first_end = sharing.map(|holder| holder.expires.since(now)).min();
+        Some(StoredLock {
+            remaining: first_end.or(oldest.remaining),
+            ..oldest
+        })
     }
 
     fn release(&mut self, value: &OwnerToken, after: AfterRelease, now: BootInstant) -> Released {
-        self.holders.retain(|holder| holder.expires > now);
+        self.remove_expired(now);
+        self.waiting.retain(|waiting| waiting.value.token != value.token);
         let Some(index) = self.holder_index(value) else {
             return if self.holders.is_empty() {
                 Released::Missing
@@ -451,23 +468,6 @@ impl Lock {
             remaining: self.holders(now).map(|holder| holder.expires.since(now)).max(),
             key_index: 0,
             tie: None,
-        })
-    }
-
-    /// Returns the oldest holder, for the reply that refuses the claim `value`. The reply's
-    /// `remaining` depends on the claim's mode:
-    /// - If the claim can share the lock with the holders, it is the time until the first holder
-    ///   expires.
-    /// - Otherwise it is the time until the last holder expires.
-    fn in_the_way_of(&self, value: &OwnerToken, key_index: usize, now: BootInstant) -> Option<StoredLock> {
-        let oldest = self.stored(now)?;
-        let holders = self.holders(now);
-        let sharing = holders.filter(|holder| holder.value.mode.is_compatible(value.mode));
-        let first_end = sharing.map(|holder| holder.expires.since(now)).min();
-        Some(StoredLock {
-            remaining: first_end.or(oldest.remaining),
-            key_index,
-            ..oldest
         })
     }
 
@@ -505,7 +505,9 @@ mod tests {
             calls,
             grant_ttl: TTL,
             position_ttl: TTL,
-            latency: Duration::ZERO,
+            arrival: None,
+            keeps_free_keys: true,
+            only_looks: false,
         };
         AcquireRequest {
             queue: Some(queue),
@@ -532,12 +534,12 @@ mod tests {
     fn acquire(table: &LockTable, token: u128, now: BootInstant) -> Option<u64> {
         match table.acquire(&claim(token), REQUEST, now) {
             Acquired::Granted { fences, .. } => Some(fences.first.get()),
-            Acquired::Busy(_) | Acquired::Queued(_) => None,
+            _ => None,
         }
     }
 
     fn release(table: &LockTable, token: u128, now: BootInstant) -> Released {
-        table.release(&claim(token), AfterRelease::Nothing, now)
+        table.release(&claim(token), Release::new(AfterRelease::Nothing), now)
     }
 
     #[test]
@@ -550,7 +552,7 @@ mod tests {
             key_index: 0,
             tie: None,
         };
-        assert_eq!(table.acquire(&claim(2), REQUEST, at(0)), Acquired::Busy(Some(holder)));
+        assert_eq!(table.acquire(&claim(2), REQUEST, at(0)), Acquired::refused(holder));
         assert_eq!(release(&table, 2, at(0)), Released::Taken);
         assert_eq!(release(&table, 1, at(0)), Released::Done);
         assert_eq!(release(&table, 1, at(0)), Released::Missing);
@@ -586,7 +588,7 @@ mod tests {
         let table = LockTable::default();
         acquire(&table, 1, at(0)).unwrap();
         assert_eq!(
-            table.release(&claim(1), AfterRelease::TakenFor(TTL * 3), at(0)),
+            table.release(&claim(1), Release::new(AfterRelease::TakenFor(TTL * 3)), at(0)),
             Released::Done
         );
         assert_eq!(acquire(&table, 2, at(2_999)), None);
@@ -617,7 +619,7 @@ mod tests {
         };
         for (token, count) in [(2, 5), (3, 1), (2, 4)] {
             let reply = table.acquire(&claim(token), waiting(count, 1), at(0));
-            assert!(matches!(reply, Acquired::Queued(Some(_))));
+            assert!(matches!(reply, Acquired::Refused(_)));
         }
         assert_eq!(calls(at(0)), [4, 1]);
         assert_eq!(release(&table, 3, at(0)), Released::Taken);
@@ -635,8 +637,8 @@ mod tests {
         }
         release(&table, 1, at(0));
         assert_eq!(release(&table, 2, at(0)), Released::Missing);
-        acquire(&table, 4, at(0)).unwrap();
-        assert_eq!(table.inspect("k", at(0)).unwrap().waiting.len(), 1);
+        assert!(acquire(&table, 4, at(0)).is_none());
+        acquire(&table, 3, at(0)).unwrap();
     }
 
     #[test]

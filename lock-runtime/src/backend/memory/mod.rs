@@ -16,8 +16,8 @@ use futures_util::stream::{self, BoxStream};
 
 use self::locks::LockTable;
 use crate::backend::{
-    AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, Admin, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim, HeldLock,
+    Release, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -105,6 +105,8 @@ impl Backend for MemoryBackend {
             schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
+            has_wait_queues: true,
+            is_in_process: true,
             ..Capabilities::default()
         }
     }
@@ -133,17 +135,17 @@ impl Backend for MemoryBackend {
         ready(renewed.collect())
     }
 
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, _ttl: Duration) -> BackendFuture<'a, Released> {
-        ready(Ok(self.store.release(claim, after, Clock::for_caller().now())))
+    fn release<'a>(&'a self, claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {
+        ready(Ok(self.store.release(claim, release, Clock::for_caller().now())))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
-        match to {
-            SubscribeTo::Grant(claim) if claim.keys.are_several() => {
-                AnyOf::each_lock(claim, |part| self.subscribe(SubscribeTo::Grant(part)))
-            }
-            _ => Box::new(self.store.subscribe(to.name())),
-        }
+        Box::new(match to {
+            SubscribeTo::Grant(claim) => self.store.subscribe(&claim.value.token.to_string()),
+            SubscribeTo::Release(name) => self.store.subscribe(name),
+            #[cfg(feature = "queue")]
+            SubscribeTo::Jobs(channel) => self.store.subscribe(channel),
+        })
     }
 }
 
@@ -184,20 +186,16 @@ impl crate::backend::ResultStore for MemoryBackend {
         &'a self,
         claim: &'a Claim,
         result: &'a crate::cached_result::NewResult,
-        release: Option<AfterRelease>,
+        release: Option<crate::backend::AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         let now = Clock::for_caller().now();
         let is_stored = self.store.store_result(claim, &result.record, result.ttl, now);
         if let (true, Some(after)) = (is_stored, release) {
-            self.store.release(claim, after, now);
+            self.store.release(claim, Release::new(after), now);
         }
         ready(Ok(is_stored))
-    }
-
-    fn load<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        ready(Ok(self.store.load_result(name, Clock::for_caller().now())))
     }
 
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {

@@ -1,6 +1,9 @@
 //! The two statements that run a batch of requests (`sql/requests.sql`), and their parameters.
 
+use std::sync::Arc;
+
 use serde::Serialize;
+use tokio::sync::Notify;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::json;
@@ -28,11 +31,8 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// True if the request is a release. Before the batcher sends a release, it wakes this
-    /// process's waiters for that lock, so that their acquires can join the same batch.
-    pub(super) is_release: bool,
-    /// True if the request is a waiter's acquire of one exclusive lock.
-    pub(super) is_waiting_writer: bool,
+    /// Notified when the request has been written to the socket. Such a request is not held back.
+    pub(super) written: Option<Arc<Notify>>,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
     parameters: Option<(String, String, Option<i64>)>,
@@ -60,17 +60,17 @@ impl From<Request<'_>> for Encoded {
             _ => &[],
         };
         let mut encoded = Self::new(&request, names);
-        encoded.is_release = matches!(request, Request::Release(_));
-        encoded.is_waiting_writer = matches!(&request, Request::Acquire(acquire) if acquire.is_waiting_writer());
         encoded.parameters = match request {
             // Do not use the fast path `run_one_lock` if the request contains NUL or U+0001. The
             // JSON encoding escapes both with `json::ESCAPE`, but `run_one_lock` takes unescaped
             // text.
             _ if encoded.json.contains(json::ESCAPE) => None,
-            Request::Release(release) if release.keep_ms == Some(0) => {
+            Request::Release(release) if release.keep_ms == Some(0) && release.successor.is_none() => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
             }
-            Request::Acquire(acquire) if acquire.mode == "exclusive" && acquire.names.len() == 1 => {
+            Request::Acquire(acquire)
+                if acquire.mode == "exclusive" && acquire.names.len() == 1 && acquire.max_result_len.is_none() =>
+            {
                 let ttl_ms = acquire.ttl_ms.cast_signed();
                 Some((acquire.token.to_string(), acquire.value, Some(ttl_ms)))
             }
@@ -82,6 +82,7 @@ impl From<Request<'_>> for Encoded {
 
 pub(super) struct Batch {
     pub(super) len: usize,
+    pub(super) written: Vec<Arc<Notify>>,
     json: String,
     /// The extra arguments for the fast-path SQL procedure `run_one_lock`, or `None` if this batch
     /// needs the general procedure `run`.
@@ -93,6 +94,7 @@ impl Batch {
         let texts: Vec<_> = requests.iter().map(|request| &*request.json).collect();
         Self {
             len: requests.len(),
+            written: requests.iter().filter_map(|request| request.written.clone()).collect(),
             json: format!("[{}]", texts.join(",")),
             one_lock: one_lock(requests),
         }
@@ -117,7 +119,7 @@ fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)
     let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
     for mut request in requests {
         let (name, (token, text, ttl)) = (request.names.pop(), request.parameters?);
-        let place = if request.is_release { 1 } else { 3 };
+        let place = if ttl.is_none() { 1 } else { 3 };
         if ttl_ms.is_some() || texts[place].is_some() || (texts[0].is_some() && texts[0] != name) {
             return None;
         }

@@ -24,17 +24,14 @@ use super::json;
 use super::lock_requests::Request;
 use super::schema;
 use super::subscriptions::Subscriptions;
-use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
-use crate::background::hedge::hedged;
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
 /// the server has room for 64 of them per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// The maximum number of requests in a batch. The rest stay in the [`Backlog`], so that a burst for
-/// one lock does not delay other locks.
+/// The maximum number of requests in a batch.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch accepts no more requests once its JSON exceeds this size, so that the server can run it
 /// in milliseconds.
@@ -64,9 +61,6 @@ pub(super) struct Connector {
     /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
     /// all leases when this count changes.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// True if the last connection attempt timed out with the normal timeout. The next attempt then
-    /// gets double the timeout.
-    pub(super) has_timed_out: AtomicBool,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
 }
@@ -84,19 +78,24 @@ impl Connector {
 
     async fn connect(&self) -> BackendResult<Connection> {
         let latency = self.background.get().map(|background| background.latency.get());
-        let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
         // Connecting and logging in take up to eight round trips. Allow time for nine.
-        let longest = (OPEN_TIMEOUT * (1 + u32::from(is_patient)))
+        let longest = OPEN_TIMEOUT
             .max(latency.unwrap_or_default() * 9)
             .max(self.first_timeout());
-        let started = Instant::now();
-        let open = || Connection::open(&self.endpoints, &self.topics, longest);
-        let connection = hedged(&self.background, open).await.inspect_err(|_| {
-            let has_timed_out = !is_patient && started.elapsed() >= longest;
-            self.has_timed_out.store(has_timed_out, Ordering::Relaxed);
-        })?;
+        let open = |timeout| Connection::open(&self.endpoints, &self.topics, timeout);
+        // The server may be slow, so the first attempt goes on. But it may also have begun during
+        // an outage, so a second one does not wait for it.
+        let second = async {
+            sleep(longest).await;
+            open(longest).await
+        };
+        let connection = tokio::select! {
+            biased;
+            connection = open(longest * 2) => connection,
+            connection = second => connection,
+        }?;
         self.has_connected.store(true, Ordering::Relaxed);
-        match timeout(longest, self.prepare(&connection)).await {
+        match timeout(longest * 2, self.prepare(&connection)).await {
             Ok(prepared) => prepared.map(|()| connection),
             Err(_) => {
                 connection.abandon(1);
@@ -161,9 +160,6 @@ pub(super) struct Batcher {
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// Lets the [`Backlog`] hold back or drop the request under overload. `None` for a request that
-    /// bypasses the backlog, such as a release or a renewal.
-    sheddable: Option<Sheddable>,
     /// Decides whether the request is sent or withdrawn: whoever sets this flag first wins. The
     /// batcher sets it before sending, and the caller sets it on timeout or cancellation.
     is_taken: Arc<AtomicBool>,
@@ -187,15 +183,7 @@ impl Batcher {
     }
 
     /// Queues a request, which is sent even if nobody awaits the reply.
-    ///
-    /// Under overload, the request waits in the [`Backlog`]. `backlog` is
-    /// `(lock key, maximum wait)`, or `None` to skip the backlog.
-    pub(super) fn send(
-        &self,
-        request: Encoded,
-        timeout: Duration,
-        backlog: Option<(&str, Duration)>,
-    ) -> BackendResult<PendingReply> {
+    pub(super) fn send(&self, request: Encoded, timeout: Duration) -> BackendResult<PendingReply> {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
@@ -206,7 +194,6 @@ impl Batcher {
         let deadline = Deadline::after(&background, timeout);
         let request = Queued {
             request,
-            sheddable: backlog.map(|(key, time)| Sheddable::new(key.as_bytes(), &deadline.within(time))),
             timeout,
             is_taken: Arc::clone(&is_taken),
             reply: sender,
@@ -229,11 +216,11 @@ impl Batcher {
         request: Encoded,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<T>> + use<T> {
-        reply(self.send(request, timeout, None))
+        reply(self.send(request, timeout))
     }
 }
 
-pub(super) async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
+async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
     pending?.wait().await
 }
 
@@ -257,7 +244,6 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queu
     let mut queue = RequestQueue {
         requests,
         next: VecDeque::new(),
-        backlog: Backlog::default(),
     };
     let (mut replacement, mut was_connected) = (None, false);
     while queue.wait().await {
@@ -282,55 +268,37 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queu
 
 struct RequestQueue {
     requests: mpsc::UnboundedReceiver<Queued>,
-    /// Requests that were taken from `requests`, but not yet looked at.
+    /// Requests that were taken from `requests`, but not yet sent.
     next: VecDeque<Queued>,
-    backlog: Backlog<Queued>,
 }
 
 impl RequestQueue {
     /// Waits for a request. Returns false if the batcher was dropped. Cancel safe.
     async fn wait(&mut self) -> bool {
-        if self.next.is_empty() && self.backlog.len() == 0 {
-            self.next.extend(self.requests.recv().await);
-        }
-        !self.next.is_empty() || self.backlog.len() > 0
+        !self.next.is_empty() || self.receive().await
     }
 
-    fn len(&self) -> usize {
-        self.next.len() + self.requests.len() + self.backlog.len()
+    /// Waits for more requests. Returns false if the batcher was dropped. Cancel safe.
+    async fn receive(&mut self) -> bool {
+        let Some(request) = self.requests.recv().await else {
+            return false;
+        };
+        self.next.push_back(request);
+        self.next.extend(std::iter::from_fn(|| self.requests.try_recv().ok()));
+        true
     }
 
     fn pop(&mut self) -> Option<Queued> {
-        while let Some(request) = self.next.pop_front().or_else(|| self.requests.try_recv().ok()) {
-            match request.sheddable {
-                Some(sheddable) if self.backlog.len() > 0 || self.len() >= MAX_BATCH_NAMES => {
-                    self.backlog.push(sheddable, request);
-                }
-                _ => return Some(request),
-            }
-        }
-        self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
+        self.next.pop_front().or_else(|| self.requests.try_recv().ok())
     }
 
-    /// Lets the waiters that a release of `names` has woken send their requests, and returns that
-    /// of the next writer. They run on this thread, so one yield is enough.
-    async fn take_next_writer(&mut self, names: &[String]) -> Option<Queued> {
-        tokio::task::yield_now().await;
-        self.next.extend(std::iter::from_fn(|| self.requests.try_recv().ok()));
-        let is_writer = |queued: &Queued| queued.request.is_waiting_writer && queued.request.names == names;
-        let index = self.next.iter().rposition(is_writer)?;
-        self.next.remove(index)
-    }
-
-    async fn next_batch(&mut self, topics: &Subscriptions) -> Vec<Queued> {
-        let (mut batch, mut names, mut bytes, mut next_writer) = (Vec::<Queued>::new(), 0, 0, None);
-        loop {
-            // The next writer may not be in the server's wait queue yet. Its acquire directly
-            // follows the release, even in a full batch, so that no later reader gets in between.
-            let has_room = names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES;
-            let Some(request) = next_writer.take().or_else(|| has_room.then(|| self.pop())?) else {
-                break;
-            };
+    fn next_batch(&mut self) -> Vec<Queued> {
+        let (mut batch, mut names, mut bytes) = (Vec::<Queued>::new(), 0, 0);
+        while names < MAX_BATCH_NAMES
+            && batch.len() < MAX_BATCH_REQUESTS
+            && bytes <= MAX_BATCH_BYTES
+            && let Some(request) = self.pop()
+        {
             if request.is_taken.swap(true, Ordering::AcqRel) {
                 continue;
             }
@@ -339,9 +307,6 @@ impl RequestQueue {
                 continue;
             }
             let own = &request.request.names;
-            if request.request.is_release && own.iter().any(|name| topics.release_is_sent(name)) {
-                next_writer = self.take_next_writer(own).await;
-            }
             // Consecutive requests for the same locks take the same advisory locks, so count their
             // names only once towards `MAX_BATCH_NAMES`.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
@@ -402,12 +367,11 @@ impl<'a> Statements<'a> {
         while !(self.is_draining && self.running.is_empty()) {
             let send_at = self
                 .next_send(queue)
-                .filter(|_| replacement.is_none() && !self.is_draining);
+                .filter(|_| !queue.next.is_empty() && replacement.is_none() && !self.is_draining);
             let may_send = async {
                 if let Some(at) = send_at.filter(|at| *at > Instant::now()) {
                     sleep_until(at).await;
                 }
-                queue.wait().await
             };
             let (stalled_at, deadline) = self.timeouts().unzip();
             let stalled_at = stalled_at.filter(|_| replacement.is_none());
@@ -421,17 +385,18 @@ impl<'a> Statements<'a> {
                 Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
                 Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement(connection))),
-                has_request = may_send, if send_at.is_some() => {
-                    if !has_request || connection.client.is_closed() {
+                () = may_send, if send_at.is_some() => {
+                    if connection.client.is_closed() {
                         return None;
                     }
-                    let mut batch = queue.next_batch(&self.connector.topics).await;
+                    let mut batch = queue.next_batch();
                     if !batch.is_empty() {
                         let requests = batch.iter_mut().map(|request| std::mem::take(&mut request.request));
                         replies.push_back(connection.run(Batch::new(requests.collect())));
                         self.running.push_back((batch, Instant::now()));
                     }
                 }
+                is_open = queue.receive() => if !is_open { return None },
             }
         }
         None
@@ -442,12 +407,16 @@ impl<'a> Statements<'a> {
         let Some((_, last_sent)) = self.running.back() else {
             return Some(self.last_reply);
         };
-        let interval = self.interval.filter(|_| self.running.len() < MAX_PIPELINED)?;
-        Some(if queue.len() >= MAX_BATCH_NAMES {
-            *last_sent
-        } else {
-            *last_sent + interval
-        })
+        if self.running.len() >= MAX_PIPELINED {
+            return None;
+        }
+        // A caller waits until such a request is written.
+        if queue.next.iter().any(|queued| queued.request.written.is_some()) {
+            return Some(*last_sent);
+        }
+        // A release and the acquire that follows it go out together.
+        let is_due = self.running.len() == 1 || queue.next.len() >= MAX_BATCH_NAMES;
+        Some(*last_sent + self.interval? * u32::from(!is_due))
     }
 
     /// Returns `(stalled_at, deadline)`: when the connection counts as stalled, and when all
@@ -503,37 +472,5 @@ fn fail(batch: Vec<Queued>, mut failure: BackendError) {
     for request in batch {
         let copy = failure.without_source();
         drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::background::runtime::BackgroundRuntime;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_release_and_another_key_pass_a_burst() {
-        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
-        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
-        let (sender, requests) = mpsc::unbounded_channel();
-        for text in ["crowd"; 1_000].into_iter().chain(["other", "release"]) {
-            let request = Queued {
-                request: Encoded::new(&text, &[text]),
-                timeout: deadline.left(),
-                sheddable: (text != "release").then(|| Sheddable::new(text.as_bytes(), &deadline)),
-                is_taken: Arc::default(),
-                reply: oneshot::channel().0,
-            };
-            assert!(sender.send(request).is_ok());
-        }
-        let mut queue = RequestQueue {
-            requests,
-            next: VecDeque::new(),
-            backlog: Backlog::default(),
-        };
-        let batch = queue.next_batch(&Subscriptions::default()).await;
-        let first: Vec<_> = batch.iter().take(4).map(|queued| &queued.request.names[0]).collect();
-        assert_eq!(first, ["release", "crowd", "other", "crowd"]);
-        assert_eq!(batch.len(), MAX_BATCH_REQUESTS);
     }
 }

@@ -20,6 +20,7 @@ use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply};
 use super::subscriptions::Subscriptions;
+use crate::backend::net::writes::Writes;
 use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
@@ -59,6 +60,7 @@ pub(super) struct Connection {
     /// different server session.
     prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
+    writes: Arc<Writes>,
     topics: Arc<Subscriptions>,
     /// True if the server has warned that a commit did not wait for its synchronous standby.
     is_unconfirmed: Arc<AtomicBool>,
@@ -91,10 +93,11 @@ impl Connection {
     }
 
     async fn open_one(endpoint: &Endpoint, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
-        let (client, mut messages) = endpoint.log_in().await?;
+        let writes = Arc::<Writes>::default();
+        let (client, mut messages) = endpoint.log_in(&writes).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
-        let driver = tokio::spawn(async move {
+        let driver = async move {
             while let Some(Ok(message)) = poll_fn(|context| messages.poll_message(context)).await {
                 match message {
                     AsyncMessage::Notification(message) => {
@@ -112,8 +115,9 @@ impl Connection {
                     _ => {}
                 }
             }
-        });
-        let driver = AbortOnDropHandle::new(driver);
+        };
+        let watched = Arc::clone(&writes);
+        let driver = AbortOnDropHandle::new(tokio::spawn(async move { watched.drive(driver).await }));
         let sent = Instant::now();
         let row = client.query_typed_one(CHECK_SERVER, &[]).await.map_err(classify)?;
         let round_trip = sent.elapsed();
@@ -130,6 +134,7 @@ impl Connection {
             prepared: OnceLock::new(),
             client,
             endpoint: endpoint.clone(),
+            writes,
             topics: Arc::clone(topics),
             is_unconfirmed,
             driver,
@@ -168,7 +173,9 @@ impl Connection {
 
     /// Runs requests in one transaction, and returns their replies. Concurrent calls send their
     /// statements in the order in which their futures are first polled.
-    pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
+    pub(super) async fn run(&self, mut batch: Batch) -> BackendResult<Vec<Value>> {
+        // The driver runs on this thread, so it is not polled before the query below is queued.
+        self.writes.notify_when_written(std::mem::take(&mut batch.written));
         let (index, parameters) = batch.statement();
         let row = match self.prepared.get() {
             Some(statements) => self.client.query_one(&statements[index], &parameters).await,

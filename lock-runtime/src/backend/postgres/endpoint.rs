@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
@@ -18,6 +19,7 @@ use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
+use crate::backend::net::writes::Writes;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, cause};
 use crate::error::LockError;
@@ -85,7 +87,10 @@ impl Endpoint {
 
     /// Connects and logs in. As in libpq, a rejected attempt is repeated without TLS for
     /// `sslmode=prefer`, and with TLS for `sslmode=allow`.
-    pub(super) async fn log_in(&self) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
+    pub(super) async fn log_in(
+        &self,
+        writes: &Arc<Writes>,
+    ) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
         let mut config = self.config.clone();
         if let Some(credentials) = &self.credentials {
             let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
@@ -97,7 +102,7 @@ impl Endpoint {
             config.password(password);
         }
         let (first_mode, second_mode) = self.encryption.attempts();
-        let (first, began_tls) = match self.attempt(&mut config, first_mode).await {
+        let (first, began_tls) = match self.attempt(&mut config, first_mode, writes).await {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
@@ -108,7 +113,7 @@ impl Endpoint {
         let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
             return Err(first);
         };
-        let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode).await {
+        let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode, writes).await {
             Ok(connected) => {
                 if began_tls {
                     tracing::warn!(
@@ -140,8 +145,9 @@ impl Endpoint {
         &self,
         config: &mut Config,
         mode: SslMode,
+        writes: &Arc<Writes>,
     ) -> Result<Session<impl TlsStream + Send + Unpin + use<>>, (BackendError, bool)> {
-        let stream = self.open_stream().await.map_err(|failure| (failure, false))?;
+        let stream = writes.watch(self.open_stream().await.map_err(|failure| (failure, false))?);
         let mut began_tls = false;
         let handshake = Handshake(|stream| {
             began_tls = true;

@@ -10,7 +10,6 @@ use uuid::Uuid;
 
 use super::Database;
 use super::batch::Encoded;
-use super::batcher::reply;
 use super::error::unreadable_reply;
 use super::job_requests::{Counts, Envelope, Found, Job, Leased, Request};
 use super::json::millis;
@@ -92,8 +91,7 @@ impl JobStore for PostgresJobStore {
         let request = self.encode(Request::HasUnfinished { key: group }, &[]);
         // Use the `locks` connection: an application's call is waiting for this check, so it must
         // not queue behind worker requests or job listings on the other connections.
-        let backlog = Some((group, timeout));
-        Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
+        Box::pin(self.database.locks.request(request, timeout))
     }
 
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {

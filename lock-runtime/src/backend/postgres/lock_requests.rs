@@ -7,7 +7,7 @@ use serde_derive::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::json::millis;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences};
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Refusal, Successor};
 use crate::holder::{HeldLock, OpenTie, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
@@ -74,6 +74,8 @@ pub(super) struct Acquire<'a> {
     pub(super) ttl_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     waited_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) max_result_len: Option<usize>,
     #[serde(flatten)]
     position: Option<Position>,
 }
@@ -81,33 +83,50 @@ pub(super) struct Acquire<'a> {
 #[derive(Serialize)]
 struct Position {
     calls: u64,
-    latency_ms: u64,
+    position_ms: u64,
+    keeps_free_keys: bool,
 }
 
 impl<'a> Acquire<'a> {
     pub(super) fn new(claim: &'a Claim, request: &AcquireRequest) -> Self {
-        let (mode, max_holders) = match claim.value.mode {
+        let keys = claim.keys.all().iter().map(Key::name);
+        Self::for_value(keys.collect(), &claim.value, request)
+    }
+
+    fn for_value(names: Vec<&'a str>, value: &OwnerToken, request: &AcquireRequest) -> Self {
+        let (mode, max_holders) = match value.mode {
             LockMode::Exclusive => ("exclusive", 1),
             LockMode::Shared => ("shared", u32::MAX),
             LockMode::Permits(permits) => ("permits", permits),
         };
         Self {
-            names: claim.keys.all().iter().map(Key::name).collect(),
-            token: claim.value.token,
-            value: claim.value.text(),
+            names,
+            token: value.token,
+            value: value.text(),
             mode,
             max_holders,
             ttl_ms: millis(request.ttl),
             waited_ms: (request.queue.is_some() || !request.waited.is_zero()).then(|| millis(request.waited)),
+            max_result_len: request.max_result_len,
             position: request.queue.map(|queue| Position {
                 calls: queue.calls,
-                latency_ms: millis(queue.latency),
+                position_ms: millis(queue.position_ttl),
+                keeps_free_keys: queue.keeps_free_keys,
             }),
         }
     }
 
-    pub(super) fn is_waiting_writer(&self) -> bool {
-        self.position.is_some() && self.mode == "exclusive" && self.names.len() == 1
+    /// Describes the position that a release gives to a successor.
+    pub(super) fn of_successor(name: &'a str, successor: &Successor) -> Self {
+        Self {
+            waited_ms: Some(millis(successor.waited)),
+            position: Some(Position {
+                calls: successor.calls,
+                position_ms: millis(Successor::POSITION_TTL),
+                keeps_free_keys: true,
+            }),
+            ..Self::for_value(vec![name], &successor.value, &AcquireRequest::new(Duration::ZERO))
+        }
     }
 }
 
@@ -119,6 +138,8 @@ pub(super) struct Release<'a> {
     /// and does not release the lock.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) successor: Option<Box<Acquire<'a>>>,
     #[serde(flatten)]
     pub(super) result: Option<StoreResult<'a>>,
 }
@@ -139,6 +160,7 @@ impl<'a> Release<'a> {
                 AfterRelease::TakenFor(time) => millis(time),
             }),
             namespace,
+            successor: None,
             result: None,
         }
     }
@@ -155,11 +177,16 @@ pub(super) enum AcquireReply {
         /// VACUUM from removing dead rows.
         old_snapshot: Option<u64>,
     },
-    Refused(Lock),
+    Refused(Vec<Lock>),
+    Cached {
+        #[serde(rename = "cached")]
+        _cached: bool,
+        result: Option<String>,
+    },
 }
 
 impl AcquireReply {
-    pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
+    pub(super) fn into_acquired(self, claim: &Claim) -> Option<Acquired> {
         match self {
             // Return only one fencing token. A hand-off to the next waiter needs a spare token, so
             // this prevents hand-offs. The server would not see a hand-off, and would still accept
@@ -170,18 +197,17 @@ impl AcquireReply {
                 fences: Fences::one(fence.into()),
                 free_permits,
             }),
-            Self::Refused(lock) => {
-                let key_index = claim.keys.all().iter().position(|key| key.name() == lock.name)?;
-                let holder = Some(StoredLock {
-                    key_index,
-                    ..HeldLock::from(lock).lock
-                });
-                Some(if request.queue.is_some() {
-                    Acquired::Queued(holder)
-                } else {
-                    Acquired::Busy(holder)
-                })
+            Self::Refused(locks) => {
+                let holder = |lock: Lock| {
+                    Some(StoredLock {
+                        key_index: claim.keys.all().iter().position(|key| key.name() == lock.name)?,
+                        ..HeldLock::from(lock).lock
+                    })
+                };
+                let holders = locks.into_iter().map(holder).collect::<Option<_>>()?;
+                Some(Acquired::Refused(Refusal { holders, arrival: None }))
             }
+            Self::Cached { result, .. } => Some(Acquired::Cached(result.map(Into::into))),
         }
     }
 }

@@ -27,7 +27,7 @@ use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, TryFutureExt};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::batch::Encoded;
@@ -38,9 +38,9 @@ use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
+    self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
-    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, invalid, retry_transient_if, runtime_ended,
+    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, admit, invalid, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -58,9 +58,8 @@ const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// How long to retry renewals whose rows are locked. It is short, because the results of all other
 /// renewals in the batch wait for these retries.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a read may wait in the backlog before it is dropped. Dropping the read of a cached
-/// result is safe: a `once` call reads again after it gets the lock.
-const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
+/// Renewals and releases do not count, so they wait behind this many requests at most.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 1_024;
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of keys that one call may lock. Each key takes an advisory lock, and the
 /// whole server only has room for a few thousand.
@@ -80,6 +79,7 @@ struct Database {
     /// Runs acquires and releases. They share a connection, so that a release never overtakes its
     /// acquire.
     locks: Batcher,
+    acquires: Semaphore,
     /// Runs renewals and deletes expired rows. These requests never wait for other transactions.
     renewals: Batcher,
     #[cfg(feature = "queue")]
@@ -150,6 +150,7 @@ impl PostgresBackend {
         });
         let database = Database {
             locks: Batcher::new(&connector),
+            acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             renewals: Batcher::new(&connector),
             #[cfg(feature = "queue")]
             jobs: Batcher::new(&connector),
@@ -197,11 +198,10 @@ impl PostgresBackend {
         timeout: Duration,
         in_flight: &mut InFlight<PendingReply>,
     ) -> BackendResult<Acquired> {
-        *in_flight = InFlight::Request(self.database.locks.send(
-            Request::Acquire(Acquire::new(claim, request)).into(),
-            timeout,
-            Some((claim.name(), timeout)),
-        )?);
+        let deadline = self.deadline(timeout)?;
+        let _permit = admit(&self.database.acquires, &deadline).await?;
+        let acquire = Request::Acquire(Acquire::new(claim, request)).into();
+        *in_flight = InFlight::Request(self.database.locks.send(acquire, deadline.left())?);
         let InFlight::Request(pending) = in_flight else {
             return Err(runtime_ended());
         };
@@ -218,18 +218,23 @@ impl PostgresBackend {
         {
             self.database.warn_of_old_snapshot(pid);
         }
-        reply.into_acquired(claim, request).ok_or_else(error::unreadable_reply)
+        reply.into_acquired(claim).ok_or_else(error::unreadable_reply)
     }
 
     /// Queues a release immediately, rather than when the future is first polled.
     fn queue_release(
         &self,
         claim: &Claim,
-        after: AfterRelease,
+        release: backend::Release,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + use<> {
-        let request = Request::Release(Release::new(claim, Some(after), &self.namespace));
-        let reply = self.database.locks.request(request.into(), timeout);
+        let mut request = Release::new(claim, Some(release.after), &self.namespace);
+        request.successor = release
+            .successor
+            .map(|next| Box::new(Acquire::of_successor(claim.name(), &next)));
+        let mut request = Encoded::from(Request::Release(request));
+        request.written = release.written;
+        let reply = self.database.locks.request(request, timeout);
         reply.map(|status| match status? {
             Status::Done => Ok(Released::Done),
             Status::Missing => Ok(Released::Missing),
@@ -264,17 +269,13 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the `locks` connection. If `backlog` (lock name, maximum wait) is set and
-    /// the connection is overloaded, the request waits in the backlog, and may fail there without
-    /// being sent.
+    /// Sends a request on the `locks` connection.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: Request<'_>,
         timeout: Duration,
-        backlog: Option<(&str, Duration)>,
     ) -> BackendFuture<'static, T> {
-        let pending = self.database.locks.send(request.into(), timeout, backlog);
-        Box::pin(batcher::reply(pending))
+        Box::pin(self.database.locks.request(request.into(), timeout))
     }
 
     /// Sends an operator's request, and retries transient errors until `timeout`.
@@ -293,8 +294,7 @@ impl PostgresBackend {
             let may_repeat = |error: &BackendError| !is_write || error.applied != Applied::Unknown;
             let batcher = if is_slow { &database.reports } else { &database.locks };
             retry_transient_if(&deadline, may_repeat, || {
-                let backlog = request.names.first().map(|name| (&**name, deadline.left()));
-                batcher::reply(batcher.send(request.clone(), deadline.left(), backlog))
+                batcher.request(request.clone(), deadline.left())
             })
             .await
         })
@@ -311,10 +311,10 @@ impl Server for PostgresBackend {
     fn send_release(
         &self,
         claim: &Claim,
-        after: AfterRelease,
+        release: backend::Release,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send {
-        self.queue_release(claim, after, timeout)
+        self.queue_release(claim, release, timeout)
     }
 
     fn cancel(&self, mut pending: PendingReply) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
@@ -325,7 +325,7 @@ impl Server for PostgresBackend {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             // Queue the release now, not when the future is polled. Otherwise the caller's next
             // acquire could overtake it and find the lock still held.
-            let release = self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT);
+            let release = self.queue_release(claim, backend::Release::new(AfterRelease::Nothing), REPLY_TIMEOUT);
             let reply = reply.clone();
             Box::pin(async move {
                 // Report the release as failed if the acquire got no reply, because the acquire may
@@ -351,8 +351,8 @@ impl Backend for PostgresBackend {
             has_transactions: true,
             has_single_keys_only: false,
             max_keys: Some(MAX_KEYS),
-            acquires_with_release: true,
-            grants_by_notification: false,
+            has_wait_queues: true,
+            is_in_process: false,
             long_renewal_window: Some(RENEWAL_WINDOW),
         }
     }
@@ -413,8 +413,13 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
-        Box::pin(cleanup::release(self, claim, after, ttl))
+    fn release<'a>(
+        &'a self,
+        claim: &'a Claim,
+        release: backend::Release,
+        ttl: Duration,
+    ) -> BackendFuture<'a, Released> {
+        Box::pin(cleanup::release(self, claim, release, ttl))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
@@ -469,8 +474,7 @@ impl Admin for PostgresBackend {
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
         let (kind, key) = ("released by", &*claim.value.token.to_string());
-        let backlog = Some((key, MAX_LOAD_DELAY));
-        let operator = self.send(Request::Recall { kind, key }, REPLY_TIMEOUT, backlog);
+        let operator = self.send(Request::Recall { kind, key }, REPLY_TIMEOUT);
         Box::pin(async move { operator.await.ok().flatten() })
     }
 }
@@ -489,16 +493,12 @@ impl ResultStore for PostgresBackend {
             result: &result.record,
             result_ms: json::millis(result.ttl),
         });
-        self.send(Request::ReleaseWithResult(request), timeout, None)
+        self.send(Request::ReleaseWithResult(request), timeout)
     }
 
+    #[cfg(feature = "cli-core")]
     fn load<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        let backlog = Some((key, MAX_LOAD_DELAY));
-        self.send(Request::Recall { kind: "result", key }, timeout, backlog)
-    }
-
-    fn load_after_acquire<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        self.send(Request::Recall { kind: "result", key }, timeout, None)
+        self.send(Request::Recall { kind: "result", key }, timeout)
     }
 
     #[cfg(feature = "cli-core")]
@@ -515,7 +515,7 @@ impl ResultStore for PostgresBackend {
 
 impl ScheduleStore for PostgresBackend {
     fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
-        let status = self.send(Request::ScheduleStatus { name }, timeout, None);
+        let status = self.send(Request::ScheduleStatus { name }, timeout);
         Box::pin(status.map_ok(|(now_ms, record): (u64, Option<String>)| ScheduleStatus {
             now_ms,
             last: record.as_deref().and_then(LastSuccess::parse),
@@ -530,7 +530,7 @@ impl ScheduleStore for PostgresBackend {
             owner: &success.owner,
             retention_ms: success.retention_ms,
         };
-        Box::pin(self.send::<IgnoredAny>(request, timeout, None).map_ok(drop))
+        Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {

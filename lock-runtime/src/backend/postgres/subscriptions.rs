@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use super::json;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{AnyOf, BoxFuture, Notification, SubscribeTo, Subscription};
+use crate::backend::{BoxFuture, Notification, SubscribeTo, Subscription};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// How often waiters and workers poll. A waiter polls to keep its place in the wait queue. A worker
-/// polls because jobs enqueued in a user's transaction send no notification.
+/// How often workers poll. They must, because jobs enqueued in a user's transaction send no
+/// notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Without `LISTEN`, a worker polls each lock that it watches. To limit the load, the poll interval
 /// is this value times the number of locks, but at least `POLL_INTERVAL`.
@@ -34,9 +34,7 @@ impl Subscriptions {
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
             SubscribeTo::Grant(claim) => {
-                let granted = self.subscribe_topic(format!("waiter {}", claim.value.token), false, background);
-                let released_here = Box::new(self.topic(format!("local {}", claim.name())).subscribe());
-                return Box::new(AnyOf(vec![granted, released_here]));
+                return Box::new(self.topic(format!("waiter {}", claim.value.token)).subscribe());
             }
             SubscribeTo::Release(name) => format!("lock {name}"),
             #[cfg(feature = "queue")]
@@ -71,13 +69,6 @@ impl Subscriptions {
             background: background.clone(),
             next_poll: None,
         })
-    }
-
-    /// Wakes the local waiter for the lock `name`, or returns false if there is none. Called just
-    /// before a release is sent, so that the waiter's acquire can join the same batch.
-    pub(super) fn release_is_sent(&self, name: &str) -> bool {
-        let topic = self.find(&format!("local {name}"));
-        topic.inspect(|topic| topic.notify()).is_some()
     }
 
     /// Handles a message of the form `[topic, change]` by waking the topic's subscribers. `change`

@@ -87,7 +87,8 @@ impl Admin for RedisBackend {
             }
             self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
                 .await;
-            let release = || self.release_by_script(name, value, AfterRelease::Nothing, &deadline);
+            let script = self.release_with_queue(name, value, AfterRelease::Nothing).arg("force");
+            let release = || self.release_exclusive(name, &script, value, AfterRelease::Nothing, &deadline);
             // Return `true` for any reply that is not an error. Whether this request released the
             // lock, or found it missing or held by another claim, the lease `value` has ended.
             retry_transient(&deadline, release).await.map(|_| true)
@@ -111,7 +112,7 @@ impl RedisBackend {
     /// value back to the server.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
-        let read = || self.0.topology.run(name, &call, None, deadline);
+        let read = || self.0.topology.run(name, &call, deadline);
         retry_transient(deadline, read).await
     }
 
@@ -200,11 +201,11 @@ impl RedisBackend {
     ) -> BackendResult<Option<HeldLock>> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
         let reply = retry_transient(deadline, || async {
-            if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, None, deadline).await)? {
+            if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, deadline).await)? {
                 return Ok(reply);
             }
             let alone = INSPECT.keys(1).arg(name).arg(max_bytes);
-            topology.run(name, &alone, None, deadline).await
+            topology.run(name, &alone, deadline).await
         });
         reply::held_lock(name, &reply.await?)
     }
@@ -226,8 +227,7 @@ impl RedisBackend {
     }
 
     fn inspect_script(&self, name: &str) -> ScriptCall {
-        let names = self.names();
-        INSPECT.keys(3).arg((name, names.waiters(name), names.holders(name)))
+        INSPECT.keys(3).arg(self.lock_keys(name))
     }
 }
 

@@ -56,7 +56,6 @@ impl<'a> KeyNames<'a> {
     }
 
     /// The cached `once` result for `lock`.
-    #[cfg(feature = "once")]
     pub(super) fn result(self, lock: &str) -> String {
         self.beside_lock("result:{", lock)
     }

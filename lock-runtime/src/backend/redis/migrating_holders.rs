@@ -48,14 +48,14 @@ impl RedisBackend {
 
     async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> BackendResult<Renewed> {
         let script = EXTEND_SHARED.keys(1).arg((name, ms));
-        let reply = self.0.topology.run(name, &script, None, deadline).await;
+        let reply = self.0.topology.run(name, &script, deadline).await;
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
     async fn set_holder_expiry(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> BackendResult<Holders> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
         let script = SET_HOLDER_EXPIRY.keys(1).arg((holders, TokenArg(&claim.value), ms));
-        let reply = self.0.topology.run(claim.name(), &script, None, deadline).await?;
+        let reply = self.0.topology.run(claim.name(), &script, deadline).await?;
         match reply.as_sequence() {
             Some([Value::Int(found), Value::Int(left)]) => Ok(Holders {
                 was_holder: *found == 1,
@@ -84,7 +84,7 @@ impl RedisBackend {
         let holders = self.set_holder_expiry(claim, stay_ms, deadline).await?;
         if holders.is_empty {
             let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
-            let deleted = topology.run(name, &delete, None, deadline).await;
+            let deleted = topology.run(name, &delete, deadline).await;
             deleted.map_err(BackendError::in_later_step)?;
         } else if holders.was_holder {
             if stay_ms > 0 {
@@ -110,12 +110,12 @@ impl RedisBackend {
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();
-        let script = Arc::new(self.release_holder(&name, &nobody.text(), AfterRelease::Nothing));
+        let script = Arc::new(self.release_with_queue(&name, nobody.text(), AfterRelease::Nothing));
         let send = move |_, timeout| -> BoxFuture<'static, _> {
             let (backend, name, script) = (backend.clone(), name.clone(), Arc::clone(&script));
             Box::pin(async move {
                 let deadline = backend.deadline(timeout)?;
-                match backend.0.topology.run_unsplit(&name, &script, None, &deadline).await? {
+                match backend.0.topology.run_unsplit(&name, &script, &deadline).await? {
                     Some(reply) => reply::released(&reply),
                     None => Err(BackendError::transient(
                         "the lock's hash slot is still migrating to another cluster node; retry later",

@@ -3,14 +3,13 @@
 //! A lock is a string key with a ttl. Its value holds the claim's owner token. Every request checks
 //! that token before it changes the lock, so requests are safe to retry.
 //!
-//! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these
-//! are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies,
-//! older servers, and locks with waiters. A waiter appends a mark to the lock's value, so the
-//! conditional delete fails and the release runs a script.
+//! A free exclusive lock is acquired with a SET, and released with a conditional delete if the
+//! caller waits for the reply. `lua/acquire.lua` and `lua/release.lua` handle everything else. A
+//! waiter appends a mark to the lock's value, so the conditional delete fails and the script runs.
 //!
-//! **Waiters** from all processes form a wait queue on the server, in request order. A release
-//! grants the lock to the first waiter and sends that waiter a message. If a lock expires or is
-//! deleted, the next request from any waiter triggers the grant. A waiter that misses its message
+//! **Waiters** from all processes form a wait queue on the server, in arrival order. A release
+//! grants the lock to the first waiter, or reserves it, and sends a message. If a lock expires or
+//! is deleted, the next request from any waiter does that. A waiter that misses its message
 //! learns of the grant from its next request. A waiter that stops sending requests loses its
 //! position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored data.
 
@@ -37,7 +36,6 @@ mod subscriptions;
 mod test_server;
 #[cfg(test)]
 mod tests;
-mod waiter_hints;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,13 +57,11 @@ use self::key_names::KeyNames;
 use self::scripts::{RAISE_STREAM, WATCH};
 use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
-use self::waiter_hints::WaiterHints;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup,
-    retry_transient,
+    AcquireRequest, Acquired, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
+    Notification, REPLY_TIMEOUT, Release, Released, Renewed, SubscribeTo, Subscription, cleanup, retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -87,7 +83,6 @@ struct RedisShared {
     min_replicas: usize,
     /// Whether to leave a contended lock free occasionally, so that polling clients can acquire it.
     turns_for_pollers: bool,
-    waiter_hints: WaiterHints,
     /// The key of the fencing token stream. Unused if each hash slot has its own stream.
     fence_stream: Arc<str>,
     background: RuntimeRef,
@@ -141,10 +136,7 @@ impl RedisBackend {
     ) -> Self {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded));
-        // If `min_replicas` is set, acquires do not use the per-runtime connections, so do not open
-        // them.
-        let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
-        let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
+        let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background);
         let topology = Topology::single(server, is_sharded);
         Self::new(topology, locator, data_loss_epoch, background, settings)
     }
@@ -164,7 +156,6 @@ impl RedisBackend {
             data_loss_epoch,
             min_replicas: settings.min_replicas,
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
-            waiter_hints: WaiterHints::new(),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             background,
@@ -183,7 +174,6 @@ impl RedisBackend {
             data_loss_epoch: Arc::clone(&shared.data_loss_epoch),
             min_replicas: shared.min_replicas,
             turns_for_pollers: shared.turns_for_pollers,
-            waiter_hints: WaiterHints::new(),
             fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
             releases: shared.releases.clone(),
@@ -201,6 +191,16 @@ impl RedisBackend {
         crate::backend::deadline(&self.0.background, timeout)
     }
 
+    /// Returns true if all acquires and releases go over one connection, and so stay in order.
+    fn has_one_connection(&self) -> bool {
+        !self.0.topology.is_cluster() && self.0.min_replicas == 0
+    }
+
+    /// Returns the Redis keys of a lock: the lock itself, its wait queue and its holder set.
+    fn lock_keys<'a>(&self, name: &'a str) -> (&'a str, String, String) {
+        (name, self.names().waiters(name), self.names().holders(name))
+    }
+
     fn fence_stream(&self, name: &str) -> Arc<str> {
         match self.names() {
             names if names.by_slot => names.fences(name).into(),
@@ -216,7 +216,7 @@ impl RedisBackend {
     /// is free.
     async fn watch(&self, name: &str) -> BackendResult<bool> {
         let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
-        Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
+        Ok(self.0.topology.run(name, &script, &deadline).await? != Value::Int(0))
     }
 
     /// Runs a command on a key stored next to the lock `name`, such as its cached result. Retries
@@ -242,6 +242,10 @@ fn millis(duration: Duration) -> u64 {
     crate::telemetry::millis(duration).max(1)
 }
 
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
 impl Backend for RedisBackend {
     #[cfg_attr(not(feature = "queue"), expect(unused_variables, reason = "only jobs need it"))]
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
@@ -258,16 +262,13 @@ impl Backend for RedisBackend {
             schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
-            grants_by_notification: true,
+            has_wait_queues: true,
             ..Capabilities::default()
         }
     }
 
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         let parts = claim.parts();
-        if self.0.min_replicas > 0 {
-            return crate::backend::in_order(parts.into_owned());
-        }
         if !self.names().by_slot {
             return vec![claim.clone()];
         }
@@ -296,7 +297,7 @@ impl Backend for RedisBackend {
             let deadline = self.deadline(timeout)?;
             let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
             let script = RAISE_STREAM.keys(1).arg((self.names().fences(step.name()), id));
-            if self.0.topology.run(step.name(), &script, None, &deadline).await? == Value::Int(1) {
+            if self.0.topology.run(step.name(), &script, &deadline).await? == Value::Int(1) {
                 return Ok(());
             }
             // The slot may have issued this token. If the claim still holds its locks, the token
@@ -343,23 +344,13 @@ impl Backend for RedisBackend {
         })
     }
 
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
-        Box::pin(cleanup::release(self, claim, after, ttl))
+    fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released> {
+        Box::pin(cleanup::release(self, claim, release, ttl))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
-            SubscribeTo::Grant(claim) => {
-                let granted = Box::new(self.0.subscriptions.subscribe_claim(claim));
-                if self.0.min_replicas == 0 {
-                    return granted;
-                }
-                // With `min_replicas`, also subscribe to each lock's release channel. A waiter
-                // whose Redis user is not allowed to join the wait queue gets no message on
-                // `granted`, but the release channel still wakes it.
-                let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
-                Box::new(AnyOf(vec![granted, released]))
-            }
+            SubscribeTo::Grant(claim) => Box::new(self.0.subscriptions.subscribe_claim(claim)),
             SubscribeTo::Release(name) => Box::new(WatchedRelease {
                 backend: self.clone(),
                 channel: self.subscribe_release(name),
@@ -373,10 +364,6 @@ impl Backend for RedisBackend {
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         Some(self.0.data_loss_epoch.subscribe())
-    }
-
-    fn close(&self) {
-        self.0.topology.close();
     }
 }
 

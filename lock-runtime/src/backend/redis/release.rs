@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use redis::Value;
+use redis::{ToRedisArgs, Value};
 
-use super::client::batch::Withdrawal;
 use super::client::connection::Connection;
-use super::client::script::{Merge, ScriptCall};
+use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
-use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, merge_releases};
-use super::{RedisBackend, millis, reply, unless_forbidden};
+use super::scripts::{RELEASE, RELEASE_WITHOUT_QUEUE, TokenArg};
+use super::{RedisBackend, micros, millis, reply, unless_forbidden};
 use crate::backend::cleanup::Server;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::{AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT, Released};
+use crate::backend::{
+    AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT, Release, Released, Successor,
+};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
@@ -25,51 +26,50 @@ pub(super) enum Wake {
 }
 
 impl Server for RedisBackend {
-    type Request = (Connection, Option<Withdrawal>);
+    type Request = Connection;
 
     fn releases(&self) -> &ReleaseRetries {
         &self.0.releases
     }
 
-    async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
+    async fn send_release(&self, claim: &Claim, release: Release, timeout: Duration) -> BackendResult<Released> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
-        if after != AfterRelease::Nothing {
-            self.0.waiter_hints.insert(name);
-        }
-        // Box the script futures: they are large and rarely used.
-        if claim.value.mode != LockMode::Exclusive {
-            return Box::pin(self.release_shared(claim, after, &deadline)).await;
-        }
-        // Try a conditional delete first, which is cheaper than a script. A waiter appends a mark
-        // to the lock's value, so the delete fails if someone waits, and the script below runs
-        // instead.
-        if after == AfterRelease::Nothing
+        let written = release.written.filter(|_| self.has_one_connection());
+        // Try a conditional delete first, which is cheaper than a script. It fails if a waiter has
+        // marked the lock's value, so it is of no use to a caller that does not wait for the reply.
+        if claim.value.mode == LockMode::Exclusive
+            && release.after == AfterRelease::Nothing
             && !claim.is_contended
+            && release.successor.is_none()
+            && written.is_none()
             && let Some(connection) = self.connection(name, &deadline).await?
             && let delete = connection.delete_if_equal(name, claim.value.text())
             && let Some(Ok(Value::Int(1))) = connection.run(delete, &deadline).await?.next()
         {
             return Ok(Released::Done);
         }
-        if self.0.turns_for_pollers {
-            self.0.waiter_hints.insert(name);
+        let mut script = self.release_with_queue(name, TokenArg(&claim.value), release.after);
+        if let Some(successor) = release.successor {
+            script = script
+                .arg(("successor", TokenArg(&successor.value), micros(successor.waited)))
+                .arg((millis(Successor::POSITION_TTL), 0, 0, successor.calls, 0))
+                .arg(&self.0.subscriptions.granted_channel);
         }
-        Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
+        script.written = written;
+        // Box the futures: they are large.
+        if claim.value.mode == LockMode::Exclusive {
+            let value = claim.value.text();
+            return Box::pin(self.release_exclusive(name, &script, value.as_bytes(), release.after, &deadline)).await;
+        }
+        match Box::pin(self.0.topology.run_unsplit(name, &script, &deadline)).await? {
+            Some(reply) => reply::released(&reply),
+            None => Box::pin(self.release_in_steps(claim, release.after, &deadline)).await,
+        }
     }
 
-    fn cancel(
-        &self,
-        (connection, withdrawal): Self::Request,
-    ) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
-        if withdrawal.is_some_and(|withdrawal| withdrawal.withdraw()) {
-            return None;
-        }
+    fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
-            let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
-            let script = match claim.value.mode {
-                LockMode::Exclusive => self.release_with_queue(name, value.as_bytes(), after),
-                LockMode::Shared | LockMode::Permits(_) => self.release_holder(name, &value, after),
-            };
+            let script = self.release_with_queue(claim.name(), TokenArg(&claim.value), AfterRelease::Nothing);
             let (backend, connection) = (self.clone(), connection.clone());
             Box::pin(async move {
                 let deadline = backend.deadline(REPLY_TIMEOUT)?;
@@ -80,54 +80,42 @@ impl Server for RedisBackend {
 }
 
 impl RedisBackend {
-    async fn release_shared(&self, claim: &Claim, after: AfterRelease, deadline: &Deadline) -> BackendResult<Released> {
-        let (name, topology) = (claim.name(), &self.0.topology);
-        let merge = (!topology.is_sharded()).then_some(Merge::First(merge_releases));
-        let script = self.release_holder(name, &claim.value.text(), after).with_merge(merge);
-        match topology.run_unsplit(name, &script, None, deadline).await? {
-            Some(reply) => reply::released(&reply),
-            None => Box::pin(self.release_in_steps(claim, after, deadline)).await,
-        }
-    }
-
-    /// Releases the lock if `value` identifies its holder. If that claim is still waiting instead,
-    /// removes it from the server's wait queue.
-    pub(super) async fn release_by_script(
+    /// Runs `script`, which releases the lock with this `value`. If that script cannot run,
+    /// releases the lock without its wait queue.
+    pub(super) async fn release_exclusive(
         &self,
         name: &str,
+        script: &ScriptCall,
         value: &[u8],
         after: AfterRelease,
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let topology = &self.0.topology;
-        let script = self.release_with_queue(name, value, after);
-        if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, None, deadline).await)? {
+        if let Some(reply) = unless_forbidden(topology.run_unsplit(name, script, deadline).await)? {
             return reply::released(&reply);
         }
         let script = release_script(self.names(), name, value, after, Wake::Waiters);
-        reply::released(&topology.run(name, &script, None, deadline).await?)
+        reply::released(&topology.run(name, &script, deadline).await?)
     }
 
-    fn release_with_queue(&self, name: &str, value: &[u8], after: AfterRelease) -> ScriptCall {
+    /// Builds a call of `release.lua`, to which the caller may append the argument `kind`.
+    pub(super) fn release_with_queue(&self, name: &str, value: impl ToRedisArgs, after: AfterRelease) -> ScriptCall {
+        let next_gap = self.0.turns_for_pollers.then(|| self.names().next_gap(name));
+        self.release_with_key(name, next_gap, value, after)
+    }
+
+    pub(super) fn release_with_key(
+        &self,
+        name: &str,
+        last_key: Option<String>,
+        value: impl ToRedisArgs,
+        after: AfterRelease,
+    ) -> ScriptCall {
         let names = self.names();
-        let next_gap = self.0.turns_for_pollers.then(|| names.next_gap(name));
         RELEASE
-            .keys(3 + usize::from(next_gap.is_some()))
-            .arg((name, names.fences(name), names.waiters(name), next_gap))
+            .keys(4 + usize::from(last_key.is_some()))
+            .arg((self.lock_keys(name), names.fences(name), last_key))
             .arg((value, remaining_ms(after), names.free_channel(name)))
-    }
-
-    /// Builds the script call that releases a shared lock or a semaphore permit.
-    pub(super) fn release_holder(&self, name: &str, value: &str, after: AfterRelease) -> ScriptCall {
-        let channel = self.names().free_channel(name);
-        let script = self.with_holders(RELEASE_HOLDER.keys(4), name);
-        script.arg((value, remaining_ms(after), channel))
-    }
-
-    /// Appends the four Redis keys that the scripts for shared locks and semaphores expect.
-    pub(super) fn with_holders(&self, script: ScriptCall, name: &str) -> ScriptCall {
-        let names = self.names();
-        script.arg((name, names.fences(name), names.waiters(name), names.holders(name)))
     }
 }
 

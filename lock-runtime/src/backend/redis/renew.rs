@@ -45,7 +45,7 @@ impl RedisBackend {
             return Vec::new();
         };
         let (topology, script) = (&self.0.topology, renewal_script(claims));
-        let reply = topology.run_unsplit(first.name(), &script, None, deadline).await;
+        let reply = topology.run_unsplit(first.name(), &script, deadline).await;
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
@@ -56,7 +56,7 @@ impl RedisBackend {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];
             }
             let call = renewal_script(std::slice::from_ref(lease));
-            reply::renewed(topology.run(claim.name(), &call, None, deadline).await, 1)
+            reply::renewed(topology.run(claim.name(), &call, deadline).await, 1)
         });
         join_all(one_by_one).await.into_iter().flatten().collect()
     }

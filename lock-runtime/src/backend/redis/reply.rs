@@ -6,7 +6,9 @@ use redis::Value;
 use uuid::Uuid;
 
 pub(super) use super::client::reply::{text, unexpected};
-use crate::backend::{Acquired, BackendResult, Fences, LastSuccess, Notification, Released, Renewed, ScheduleStatus};
+use crate::backend::{
+    Acquired, BackendResult, Fences, LastSuccess, Notification, Refusal, Released, Renewed, ScheduleStatus,
+};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
@@ -18,32 +20,36 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
 }
 
-/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the lock
-/// was granted, but the tokens must be requested separately.
+/// Parses the reply to an acquire that requested `count` fencing tokens (`lua/acquire.lua`).
+/// Returns `None` if the lock was granted, but the tokens must be requested separately.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
-    let fences = |first| fence(first).map(|first| Fences { first, count });
-    let parts = match reply {
-        Value::Array(parts) => parts.as_slice(),
-        Value::Int(-1) => return Ok(None),
-        first => return Ok(Some(Acquired::granted(fences(first)?))),
+    let Some([Value::BulkString(kind), parts @ ..]) = reply.as_sequence() else {
+        return Err(unexpected(reply));
     };
-    let acquired = match parts {
-        [Value::Int(0), Value::Int(pttl), Value::BulkString(holder), rest @ ..] => {
-            let mut lock = stored_lock(holder, *pttl);
-            lock.key_index = match rest {
-                [] => 0,
-                [Value::Int(index)] => usize::try_from(*index).map_err(|_| unexpected(reply))?,
-                _ => return Err(unexpected(reply)),
-            };
-            Acquired::Busy(Some(lock))
-        }
-        [first, Value::Int(free_permits)] => Acquired::Granted {
-            fences: fences(first)?,
+    let holder = |parts: &[Value]| match parts {
+        [Value::Int(index), Value::Int(pttl), Value::BulkString(value)] => Some(StoredLock {
+            key_index: usize::try_from(*index).ok()?,
+            ..stored_lock(value, *pttl)
+        }),
+        _ => None,
+    };
+    Ok(Some(match (kind.as_slice(), parts) {
+        (b"granted", []) => return Ok(None),
+        (b"granted", [first, Value::Int(free_permits)]) => Acquired::Granted {
+            fences: fence(first).map(|first| Fences { first, count })?,
             free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
         },
+        (b"cached", record) => Acquired::Cached(record.first().and_then(text).map(Into::into)),
+        (b"refused", [Value::Int(arrival), holders @ ..]) => Acquired::Refused(Refusal {
+            holders: holders
+                .chunks(3)
+                .map(holder)
+                .collect::<Option<_>>()
+                .ok_or_else(|| unexpected(reply))?,
+            arrival: u64::try_from(*arrival).ok().filter(|arrival| *arrival > 0),
+        }),
         _ => return Err(unexpected(reply)),
-    };
-    Ok(Some(acquired))
+    }))
 }
 
 pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
@@ -58,16 +64,14 @@ pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
 /// Parses a pub/sub message for a waiter. Returns the waiter's owner token and the notification.
 pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     let (fence, rest) = str::from_utf8(message).ok()?.split_once(' ')?;
-    let (request_number, claim) = rest.split_once(' ')?;
+    let (request_number, token) = rest.split_once(' ')?;
     let notification = match fence {
         "0" => Notification::Changed,
-        "next" => Notification::Next,
         fence => Notification::Granted {
             fence: Fence::from(fence.parse::<u64>().ok()?),
             request_number: request_number.parse().ok()?,
         },
     };
-    let token = claim.split(' ').next()?;
     Some((Uuid::try_parse(token).ok()?, notification))
 }
 
@@ -161,7 +165,7 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
 
 /// Builds a `StoredLock` from a lock's value and PTTL. Invalid UTF-8, which another Redis client
 /// may have stored, is replaced.
-fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
+pub(super) fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),
         remaining: remaining(pttl),

@@ -5,10 +5,11 @@ use std::time::Duration;
 use redis::Value;
 
 use super::client::batch::command;
-use super::release::remaining_ms;
-use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
+use super::scripts::TokenArg;
 use super::{RedisBackend, millis, reply, unless_forbidden};
-use crate::backend::{AfterRelease, Backend, BackendFuture, BackendResult, Claim, Renewed, ResultStore};
+use crate::backend::{
+    Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, Renewed, ResultStore,
+};
 use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
 
@@ -25,12 +26,10 @@ impl ResultStore for RedisBackend {
             let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
             let deadline = self.deadline(timeout)?;
             if let Some(after) = release {
-                let script = RELEASE_WITH_RESULT
-                    .keys(4)
-                    .arg((name, names.fences(name), names.waiters(name), names.result(name)))
-                    .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
-                    .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
-                if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, None, &deadline).await)? {
+                let script = self
+                    .release_with_key(name, Some(names.result(name)), TokenArg(&claim.value), after)
+                    .arg(("result", &result.record, millis(result.ttl)));
+                if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, &deadline).await)? {
                     return Ok(reply == Value::Int(1));
                 }
             }
@@ -38,11 +37,9 @@ impl ResultStore for RedisBackend {
         })
     }
 
+    #[cfg(feature = "cli-core")]
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        Box::pin(async move {
-            let get = command(("GET", self.names().result(name)));
-            Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
-        })
+        Box::pin(self.read_result(name, timeout))
     }
 
     #[cfg(feature = "cli-core")]
@@ -67,8 +64,33 @@ impl ResultStore for RedisBackend {
 }
 
 impl RedisBackend {
+    async fn read_result(&self, name: &str, timeout: Duration) -> BackendResult<Option<String>> {
+        let get = command(("GET", self.names().result(name)));
+        Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
+    }
+
+    /// Returns the cached result in place of `acquired`, if there is one. For an acquire that could
+    /// not look for it in the same request.
+    pub(super) async fn prefer_result(
+        &self,
+        claim: &Claim,
+        acquired: Acquired,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> BackendResult<Acquired> {
+        let result = self.read_result(claim.name(), deadline.left()).await;
+        let Some(record) = result.map_err(BackendError::in_later_step)? else {
+            return Ok(acquired);
+        };
+        if let Acquired::Granted { .. } = acquired {
+            // A failed release is retried in the background.
+            drop(self.release(claim, Release::new(AfterRelease::Nothing), ttl).await);
+        }
+        Ok(Acquired::Cached(Some(record.into())))
+    }
+
     /// Stores the result with single-key requests: a renewal, a SET, and the release if `release`
-    /// is set. This is used when there is no release, or when the `RELEASE_WITH_RESULT` script
+    /// is set. This is used when there is no release, or when the release script
     /// cannot run, for example because its keys are on several nodes.
     async fn write_result_in_steps(
         &self,
@@ -83,13 +105,13 @@ impl RedisBackend {
         // during the SET below. If the claim no longer holds the lock, write nothing, and return
         // whether this result is already stored.
         if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
-            return Ok(self.load(name, deadline.left()).await?.as_ref() == Some(&result.record));
+            return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }
         let set = command(("SET", names.result(name), &result.record, "PX", millis(result.ttl)));
         topology.run_command(name, &set, deadline).await?;
         if let Some(after) = release {
             // A failed release is retried in the background.
-            drop(self.release(claim, after, ttl).await);
+            drop(self.release(claim, Release::new(after), ttl).await);
         }
         Ok(true)
     }

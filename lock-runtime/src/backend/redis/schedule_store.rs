@@ -11,7 +11,7 @@ impl ScheduleStore for RedisBackend {
         Box::pin(async move {
             let script = SCHEDULE_STATUS.keys(1).arg(self.names().last_success(name));
             let deadline = self.deadline(timeout)?;
-            reply::schedule_status(&self.0.topology.run(name, &script, None, &deadline).await?)
+            reply::schedule_status(&self.0.topology.run(name, &script, &deadline).await?)
         })
     }
 
@@ -20,7 +20,7 @@ impl ScheduleStore for RedisBackend {
             let record = (success.tick_ms, success.period_ms, &success.owner, success.retention_ms);
             let script = RECORD_SUCCESS.keys(1).arg(self.names().last_success(name)).arg(record);
             let deadline = self.deadline(timeout)?;
-            self.0.topology.run(name, &script, None, &deadline).await.map(drop)
+            self.0.topology.run(name, &script, &deadline).await.map(drop)
         })
     }
 

@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use redis::{Cmd, RedisWrite, ToRedisArgs};
+use redis::{RedisWrite, ToRedisArgs};
 
-use super::client::script::{LuaScript, words};
+use super::client::script::LuaScript;
 use crate::backend::OwnerToken;
 
 /// Builds a script by concatenating files from `lua/`: first the libraries, then the main file.
@@ -17,19 +17,17 @@ macro_rules! script {
     };
 }
 
-pub(super) static ACQUIRE: LuaScript = script!("lib/fences.lua", "lib/mark.lua", "acquire.lua");
-pub(super) static ACQUIRE_OR_WAIT: LuaScript = script!(with_wait_queues, "acquire_or_wait.lua");
-pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
+pub(super) static ACQUIRE: LuaScript = script!(with_wait_queues, "acquire.lua");
 pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
+// For users without permission for the wait queue, and for use during slot migration.
+pub(super) static ACQUIRE_WITHOUT_QUEUE: LuaScript =
+    script!("lib/fences.lua", "lib/mark.lua", "acquire_without_queue.lua");
 pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
-#[cfg(feature = "once")]
-pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(with_wait_queues, "release_with_result.lua");
-pub(super) static WATCH: LuaScript = script!(with_wait_queues, "mark_for_notification.lua");
+pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
+pub(super) static WATCH: LuaScript = script!("lib/mark.lua", "mark_for_notification.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For shared locks, semaphores and multi-lock claims.
-pub(super) static ACQUIRE_SHARED_OR_MULTI: LuaScript = script!(with_wait_queues, "acquire_shared_or_multi.lua");
-pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
@@ -42,37 +40,6 @@ pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_
 // For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
-
-/// The position of the first Redis key in a script command, after EVALSHA, the script hash and the
-/// key count.
-const FIRST_KEY: usize = 3;
-
-/// Merges several calls of [`RELEASE_HOLDER`], each for one claim, into one call that releases them
-/// all.
-pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
-    const KEYS: usize = 4;
-    RELEASE_HOLDER
-        .keys(KEYS * calls.len())
-        .args(calls.iter().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
-        .args(calls.iter().flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
-        .into_command()
-}
-
-/// Merges several calls of [`ACQUIRE_SHARED_OR_MULTI`], each for one claim, into one call for all
-/// the claims.
-pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
-    const ARGUMENTS: usize = 4;
-    let keys = |call: &&Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
-    let mut merged = ACQUIRE_SHARED_OR_MULTI.keys(calls.iter().map(keys).sum());
-    for call in calls {
-        merged = merged.args(words(call).skip(FIRST_KEY).take(keys(call)));
-    }
-    merged = merged.arg("merged");
-    for call in calls {
-        merged = merged.arg(keys(call)).args(words(call).skip(FIRST_KEY + keys(call)));
-    }
-    merged.into_command()
-}
 
 /// Writes a claim's lock value as one command argument, without building a `String`.
 pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
@@ -92,6 +59,7 @@ impl ToRedisArgs for TokenArg<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::redis::client::script::words;
 
     #[test]
     fn the_full_call_has_the_same_keys_and_arguments() {

@@ -67,8 +67,8 @@ struct Inbox {
 impl Inbox {
     fn put(&self, new: Notification) {
         let mut notification = self.notification.lock();
-        // Keep the more urgent one: a grant before `Changed`, and that before `Next`.
-        if matches!(new, Notification::Granted { .. }) || matches!(*notification, None | Some(Notification::Next)) {
+        // A grant must not be overwritten.
+        if matches!(new, Notification::Granted { .. }) || notification.is_none() {
             *notification = Some(new);
         }
         drop(notification);
@@ -384,6 +384,13 @@ impl Subscription for ClaimSubscription {
 
 impl Drop for ClaimSubscription {
     fn drop(&mut self) {
-        self.channel.subscriptions.channels.lock().claims.remove(&self.token);
+        // The claim subscribes again for each request, before it drops its last subscription.
+        let claims = &mut self.channel.subscriptions.channels.lock().claims;
+        if claims
+            .get(&self.token)
+            .is_some_and(|inbox| Arc::ptr_eq(inbox, &self.inbox))
+        {
+            claims.remove(&self.token);
+        }
     }
 }

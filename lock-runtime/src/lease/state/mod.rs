@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::{BackendErrorKind, BackendResult, Claim, Renewed};
+use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::TimerKey;
 use crate::context::ManagerContext;
@@ -140,7 +139,7 @@ impl LeaseInner {
         clock: Clock,
         telemetry: Telemetry,
     ) -> Self {
-        let max_end = options.max_hold.map(|max| grant.granted_at.plus(max.get()));
+        let max_end = options.max_hold.map(|max| grant.granted_at.plus(max));
         let progress = Progress {
             state: LeaseState::Held,
             is_released: false,
@@ -151,7 +150,7 @@ impl LeaseInner {
             failing: None,
             finished_at: BootInstant::NEVER,
             held: Some(context.held_leases.token()),
-            unreleased: Some(context.unreleased_leases.token()),
+            unreleased: Some(context.tasks.token()),
             shield: None,
         };
         Self {
@@ -256,6 +255,11 @@ impl LeaseInner {
         self.is_used.store(true, Ordering::Release);
     }
 
+    pub(crate) fn after_release(&self) -> AfterRelease {
+        self.remaining_min_hold()
+            .map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
+    }
+
     /// Returns how much longer `hold_at_least` keeps the lock held, or `None` if the option is not
     /// set or its time is over.
     ///
@@ -263,7 +267,7 @@ impl LeaseInner {
     /// other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let is_used = || self.is_used.load(Ordering::Acquire);
-        let min_hold = self.options.hold_at_least.filter(|_| is_used())?.get();
+        let min_hold = self.options.hold_at_least.filter(|_| is_used())?;
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
@@ -321,7 +325,7 @@ impl LeaseInner {
     }
 
     /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
-    /// release has been added to `context.releases`. Otherwise the shutdown could see neither the
+    /// release has been added to `context.tasks`. Otherwise the shutdown could see neither the
     /// lease nor its release, and stop the background thread too early.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress.lock();
@@ -371,24 +375,16 @@ pub(crate) struct NewLease {
 }
 
 /// Limits how often a lease may be handed to waiters of this process.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct HandOffBudget {
     /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
     /// only a limited number when it granted the lock.
     pub(crate) left: u64,
-    /// The server issued those fencing tokens no earlier than this.
-    pub(crate) issued_after: BootInstant,
-    /// True if another process held the lock just before this grant. The release will then probably
-    /// pass the lock to another process, too.
-    pub(crate) follows_other_process: bool,
+    /// When those fencing tokens were requested. A call that began later may have seen a larger
+    /// token, if the server has lost the lock since, so it gets no hand-off.
+    pub(crate) requested_at: BootInstant,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
-    /// The lease's release waits on this token, which is cancelled once this process has left the
-    /// backend's wait queue. `Some` only after a hand-off to the last waiter in this process.
-    pub(crate) position_released: Option<CancellationToken>,
-    /// Cancelled when the server confirms that the lease held the lock until its release. Set only
-    /// if other callers of this process wait for the lock.
-    pub(crate) release_confirmed: OnceLock<CancellationToken>,
 }
 
 /// Returns the deadline of a lease requested at `sent`. That is `sent + ttl`, minus 1% of the ttl
@@ -403,7 +399,7 @@ pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
 /// interval, so that leases granted together are not always renewed together.
 pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
     options.renew_every.map_or(BootInstant::NEVER, |period| {
-        let period = period.as_nanos();
+        let period = nanos(period);
         let early = fastrand::u64(0..=period / 10);
         sent.plus_nanos(period - early)
     })
@@ -415,7 +411,7 @@ impl LeaseInner {
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
-            (period.get() / 10).min(self.context.capabilities.renewal_window())
+            (period / 10).min(self.context.capabilities.renewal_window())
         });
         let mut progress = self.progress.lock();
         if progress.state_at(now) != LeaseState::Held {

@@ -37,7 +37,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
 
 /// The number of leases that a shutdown gives a grace period, and the number of unreleased leases.
 fn counts(context: &ManagerContext) -> (usize, usize) {
-    (context.held_leases.len(), context.unreleased_leases.len())
+    (context.held_leases.len(), context.tasks.len())
 }
 
 fn now() -> BootInstant {

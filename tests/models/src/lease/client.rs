@@ -25,7 +25,7 @@ pub enum Phase {
     /// Before its first request.
     #[default]
     Idle,
-    /// `acquire::attempt::Attempt`
+    /// `acquire::call::Call`
     Asking {
         /// How often it has asked.
         tries: u8,

@@ -16,7 +16,7 @@ use stateright::{Model, Property};
 /// A rule that keeps leases apart, and can be taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A deadline counts from before the request was sent, not from its answer (`Attempt::request`,
+    /// A deadline counts from before the request was sent, not from its answer (`Call::request`,
     /// `renewal::renew_batch`: `sent`).
     DeadlineFromSend,
     /// The deadline keeps away from the server's by what clocks differ (`lease::state::deadline`).
@@ -27,7 +27,7 @@ pub enum Safeguard {
     RenewalCompares,
     /// A claim that is sent twice is granted again (`acquire.lua`).
     Idempotent,
-    /// A timeout is not a grant (`Attempt::request`: `Err`).
+    /// A timeout is not a grant (`Call::request`: `Err`).
     UnknownIsNoGrant,
     /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
     ExpiryWithTheKey,
@@ -37,7 +37,7 @@ pub enum Safeguard {
     /// The deletion is repeated as long as a lost request may arrive (`LATE_REQUEST_PERIOD`).
     ClearUpAgain,
     /// The fencing counter is a key of its own, that no release and no expiry takes away
-    /// (`acquire.lua`: `KEYS[2]`).
+    /// (`lib/fences.lua`).
     CounterOutlivesKey,
 }
 

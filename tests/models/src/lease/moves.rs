@@ -12,12 +12,12 @@ pub enum Move {
     Tick,
     /// The server's clock is fast: the key is gone a little early.
     ExpireEarly,
-    /// `Attempt::request`: asks, for the first time or again after an unknown outcome, with the
+    /// `Call::request`: asks, for the first time or again after an unknown outcome, with the
     /// same token.
     Ask(usize),
     /// The request arrives at the server, which runs the script.
     Arrive(usize),
-    /// The answer arrives: `Acquirer::check_grant`, `LeaseInner::apply_reply`.
+    /// The answer arrives: `Call::start_lease`, `LeaseInner::apply_reply`.
     Hear(usize),
     /// The operation's own time is over, or its connection broke: the outcome is unknown.
     TimeOut(usize),
@@ -165,7 +165,7 @@ impl Lease {
             (Phase::Asking { .. }, Answer::Granted(fence)) => {
                 let deadline = Client::deadline(self, call.sent);
                 if NOW >= deadline {
-                    // `Acquirer::check_grant`: too late, so it counts as unknown and is cleared up.
+                    // `Call::start_lease`: too late, so it counts as unknown and is cleared up.
                     client.doubtful = true;
                     return;
                 }

@@ -38,7 +38,7 @@ pub enum Safeguard {
     /// may have granted the next holder's claim before, and never tells that one of the fencing
     /// token.
     RaiseCompares,
-    /// A deadline counts from before the first request of the attempt (`Attempt::request`: `sent`).
+    /// A deadline counts from before the first request of the attempt (`Call::request`: `sent`).
     DeadlineFromSend,
     /// The deadline keeps away from the servers' by what clocks differ (`lease::state::deadline`).
     Drift,

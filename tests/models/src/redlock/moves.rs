@@ -32,7 +32,7 @@ pub enum Move {
     /// `raise_fence_counter.lua` on one member.
     Raise(usize, usize),
     /// A majority has answered. If the deadline is ahead, the fencing token is the hold's:
-    /// `Acquirer::check_grant`.
+    /// `Call::start_lease`.
     Raised(usize),
     /// Too few votes or confirmations in time: the backend's `acquire` releases everywhere.
     GiveUp(usize),

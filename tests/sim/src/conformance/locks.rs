@@ -9,8 +9,9 @@ const COUNTER: &str = "distributed-lock:fence";
 const LONGEST: &str = "distributed-lock:longest-ttl";
 
 pub(super) fn acquire() -> Vec<Case> {
-    let acquire = |claim: &str, ttl: &str| eval("acquire", &[LOCK, FENCES], &[claim, ttl, "1"]);
-    let block = |count: &str| eval("acquire", &[LOCK, FENCES], &["me", "5000", count]).compared(As::Exact);
+    let acquire = |claim: &str, ttl: &str| eval("acquire_without_queue", &[LOCK, FENCES], &[claim, ttl, "1"]);
+    let block =
+        |count: &str| eval("acquire_without_queue", &[LOCK, FENCES], &["me", "5000", count]).compared(As::Exact);
     vec![
         Case::new(
             "a claim that has the lock is granted it again, with another fence and the whole time",
@@ -88,7 +89,7 @@ pub(super) fn acquire() -> Vec<Case> {
         Case::new(
             "without a stream there is no fence",
             [
-                eval("acquire", &[LOCK], &["me", "5000", "1"]),
+                eval("acquire_without_queue", &[LOCK], &["me", "5000", "1"]),
                 ask("EXISTS distributed-lock:fences"),
                 ask("GET lock:a"),
             ],
@@ -287,8 +288,8 @@ pub(super) fn others() -> Vec<Case> {
 
 pub(super) fn results() -> Vec<Case> {
     let remember = |claim: &str, result: &str, ttl: &str| {
-        let keys = ["lock:a", "fences", "waiters", "result"];
-        eval("release_with_result", &keys, &[claim, "0", "", result, ttl, "0"])
+        let keys = ["lock:a", "waiters", "holders", "fences", "result"];
+        eval("release", &keys, &[claim, "0", "", "result", result, ttl])
     };
     vec![
         Case::new(

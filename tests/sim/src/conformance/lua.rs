@@ -69,27 +69,21 @@ pub(super) fn binding() -> Vec<Case> {
         ),
         Case::new(
             "out of memory, a script may write after a write command that needs none",
-            [
-                ask("CONFIG SET maxmemory 1"),
-                lua("return redis.call('SET', 'a', 1)"),
-                lua("return redis.pcall('LSET', 'b', 0, 1)"),
-            ]
-            .into_iter()
-            .chain(
-                [
-                    "'SET', 'b', 1",
-                    "'LINDEX', 'b', 0",
-                    "'PUBLISH', 'b', ''",
-                    "'DEL', 'b'",
-                    "'PEXPIRE', 'b', 1",
-                    "'LPOP', 'b'",
-                    "'LREM', 'b', 1, 'x'",
-                    "'ZREM', 'b', 'x'",
-                    "'ZREMRANGEBYSCORE', 'b', 0, 1",
-                ]
-                .map(|first| lua(&format!("redis.pcall({first}) return redis.pcall('SET', 'a', 1)"))),
-            )
-            .chain([ask("CONFIG SET maxmemory 0")]),
+            [ask("CONFIG SET maxmemory 1"), lua("return redis.call('SET', 'a', 1)")]
+                .into_iter()
+                .chain(
+                    [
+                        "'SET', 'b', 1",
+                        "'ZRANGE', 'b', 0, -1",
+                        "'PUBLISH', 'b', ''",
+                        "'DEL', 'b'",
+                        "'PEXPIRE', 'b', 1",
+                        "'ZREM', 'b', 'x'",
+                        "'ZREMRANGEBYSCORE', 'b', 0, 1",
+                    ]
+                    .map(|first| lua(&format!("redis.pcall({first}) return redis.pcall('SET', 'a', 1)"))),
+                )
+                .chain([ask("CONFIG SET maxmemory 0")]),
         ),
         Case::new(
             "a script publishes messages in their order",

@@ -41,6 +41,8 @@ enum Step {
     Ask(usize, Vec<Vec<u8>>, usize, As),
     /// Reads a message of a subscription from a connection.
     Message(usize),
+    /// Reads all messages that connection 1 has got so far. It must have subscribed to `free`.
+    Messages,
     /// Waits until the key does not exist.
     UntilGone(&'static str),
 }
@@ -95,7 +97,6 @@ pub fn scripts() -> Vec<Case> {
         waiters::errors(),
         holders::sharing(),
         holders::queue(),
-        holders::reserved(),
         holders::releases(),
         holders::several_locks(),
         holders::errors(),
@@ -133,6 +134,17 @@ impl Case {
                 Step::Message(connection) => {
                     let message = transcript.read(target, *connection);
                     transcript.add(&[b"a message".to_vec()], &message, As::Ordered);
+                }
+                Step::Messages => {
+                    target.send(0, &resp::command(&["PUBLISH", "free", "last"]));
+                    transcript.read(target, 0);
+                    let last = transcript::Read::Text(b"last".to_vec());
+                    loop {
+                        match transcript.read(target, 1) {
+                            transcript::Read::Array(parts) if parts.last() == Some(&last) => break,
+                            message => transcript.add(&[b"a message".to_vec()], &message, As::Ordered),
+                        }
+                    }
                 }
                 Step::UntilGone(key) => {
                     let step = Duration::from_millis(5);

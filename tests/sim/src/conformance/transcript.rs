@@ -82,7 +82,9 @@ impl Transcript {
                     word.parse()
                         .is_ok_and(|number: i64| (MIN_TIME..MIN_FENCE).contains(&number))
                 };
-                let words = text.split(' ').map(|word| if is_time(word) { "…" } else { word });
+                let words = text
+                    .split([' ', '\n'])
+                    .map(|word| if is_time(word) { "…" } else { word });
                 format!("\"{}\"", words.collect::<Vec<_>>().join(" "))
             }
             (Read::Text(text), As::Fields(names)) => {

@@ -1,10 +1,10 @@
 //! The scripts that use the queue of waiters.
 
-use super::Step::{Message, UntilGone};
+use super::Step::{Message, Messages, UntilGone};
 use super::{As, Case, Step, ask, eval, on, words, xadd};
 
 const FENCES: &str = "distributed-lock:fences";
-const KEYS: [&str; 3] = ["lock:a", FENCES, "waiters"];
+const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
 
 /// An acquire with a ttl of 8 s. A later grant has 4 s, the queue position is valid for 9 s, and
 /// the channel is `a:granted:1`.
@@ -13,22 +13,17 @@ fn acquire(claim: &str) -> Step {
 }
 
 fn acquire_with(claim: &str, fences: &str, valid_for: &str) -> Step {
+    let position = ["", "1", "0", valid_for, "4000", fences, "2", "1", "a:granted:1"];
     eval(
-        "acquire_or_wait",
+        "acquire",
         &KEYS,
-        &[
-            claim,
-            "8000",
-            fences,
-            "0",
-            "4000",
-            valid_for,
-            "a:granted:1",
-            "1",
-            "2",
-            fences,
-        ],
+        &[&[claim, "8000", fences, "0", "0"], &position[..]].concat(),
     )
+}
+
+/// Stores an entry in the queue, behind those with a smaller `score`.
+fn enter(score: &str, entry: &str) -> Step {
+    words(&["ZADD", "waiters", score, entry])
 }
 
 fn release(claim: &str) -> Step {
@@ -49,7 +44,7 @@ fn hold() -> Step {
 
 /// The queue, without the times until which its positions are valid.
 fn positions() -> Step {
-    ask("LRANGE waiters 0 -1").compared(As::WithoutTimes)
+    ask("ZRANGE waiters 0 -1").compared(As::WithoutTimes)
 }
 
 fn subscribe() -> Step {
@@ -73,7 +68,7 @@ pub(super) fn queue() -> Vec<Case> {
             "a claim that has the lock is granted it again, with another fence and the whole time, and leaves the queue",
             [
                 ask("SET lock:a me PX 1000"),
-                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 me"]),
+                enter("1", "me\n9999999999999 4000 1 1 1 a:granted:1"),
                 acquire("me"),
                 acquire("me"),
                 ask("PTTL lock:a"),
@@ -89,8 +84,7 @@ pub(super) fn queue() -> Vec<Case> {
                 acquire("b"),
                 UntilGone("lock:a"),
                 acquire("c"),
-                Message(1),
-                Message(1),
+                Messages,
                 ask("GET lock:a"),
                 positions(),
             ],
@@ -108,7 +102,7 @@ pub(super) fn queue() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "invalid positions are skipped, and another request makes a position valid again",
+            "expired positions are removed, and another request joins the queue again",
             [
                 hold(),
                 acquire_with("a", "1", "20"),
@@ -187,7 +181,7 @@ pub(super) fn releases() -> Vec<Case> {
                 ask("SET other x"),
                 eval("delete_if_equal", &["lock:a", "other"], &[OURS, "x"]),
                 eval("renew", &["lock:a"], &[OURS, "7000"]),
-                eval("acquire", &KEYS[..2], &[OURS, "6000", "1"]),
+                eval("acquire_without_queue", &["lock:a", FENCES], &[OURS, "6000", "1"]),
                 ask("GET lock:a"),
                 release(OURS),
                 acquire("b"),
@@ -202,13 +196,11 @@ pub(super) fn releases() -> Vec<Case> {
                 acquire("a"),
                 acquire("b"),
                 with_gaps("me"),
-                Message(1),
-                Message(1),
+                Messages,
                 ask("PTTL gap"),
                 ask("SET gap 1"),
                 with_gaps("a"),
-                Message(1),
-                Message(1),
+                Messages,
                 acquire("c"),
                 ask("EXISTS lock:a"),
                 ask("SET timer x PX 111"),
@@ -219,23 +211,22 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release gives the lock to the first waiter, with the ttl of a grant, and notifies it and the next one",
+            "a release gives the lock to the first waiter, with the ttl of a grant, and notifies it",
             [
                 subscribe(),
                 hold(),
                 acquire("a"),
                 acquire("b"),
                 release("me"),
-                Message(1),
-                Message(1),
+                Messages,
                 ask("GET lock:a"),
                 ask("PTTL lock:a"),
                 positions(),
                 release("me"),
                 release("a"),
-                Message(1),
+                Messages,
                 release("b"),
-                Message(1),
+                Messages,
                 ask("EXISTS lock:a waiters"),
             ],
         ),
@@ -244,14 +235,46 @@ pub(super) fn releases() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 a"]),
-                words(&["RPUSH", "waiters", "b"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 x 5 1 a:granted:1 1 c"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1  1 d"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1 a:granted:1 1 me"]),
+                enter("1", "a\n1 4000 1 1 1 a:granted:1"),
+                enter("2", "b"),
+                enter("3", "c\n9999999999999 4000 x 1 1 a:granted:1"),
+                enter("4", "me\n9999999999999 4000 1 1 1 a:granted:1"),
                 release("me"),
-                Message(1),
+                Messages,
                 ask("EXISTS lock:a waiters"),
+            ],
+        ),
+        Case::new(
+            "a successor gets the lock after older waiters, and before later ones",
+            [
+                subscribe(),
+                hold(),
+                acquire("a"),
+                eval(
+                    "release",
+                    &KEYS,
+                    &[
+                        "me",
+                        "0",
+                        "free",
+                        "successor",
+                        "b",
+                        "0",
+                        "250",
+                        "0",
+                        "0",
+                        "1",
+                        "0",
+                        "a:granted:1",
+                    ],
+                ),
+                Messages,
+                acquire("c"),
+                release("a"),
+                Messages,
+                ask("GET lock:a"),
+                acquire("c"),
+                acquire("b"),
             ],
         ),
         Case::new(
@@ -260,8 +283,7 @@ pub(super) fn releases() -> Vec<Case> {
                 on(1, "SUBSCRIBE free"),
                 ask("SET lock:a me PX 5000"),
                 eval("release_without_queue", &["lock:a"], &["me", "0", ""]),
-                ask("PUBLISH free last"),
-                Message(1),
+                Messages,
             ],
         ),
         Case::new(
@@ -270,14 +292,14 @@ pub(super) fn releases() -> Vec<Case> {
                 on(1, "SUBSCRIBE free").replies(1),
                 words(&["SUBSCRIBE", "my app:granted:1"]).over(2),
                 hold(),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1 my app:granted:1 1 a b\tc"]),
+                enter("1", "a b\tc\n9999999999999 4000 1 1 1 my app:granted:1"),
                 release("me"),
                 Message(2),
                 ask("GET lock:a"),
             ],
         ),
         Case::new(
-            "a release that finds no lock ends only the claim's own position",
+            "a release that finds no lock passes it to the first waiter",
             [
                 hold(),
                 acquire("a"),
@@ -306,24 +328,7 @@ pub(super) fn grants() -> Vec<Case> {
                 ask("RPUSH lock:a x"),
                 grant_next(),
                 positions(),
-                ask("PUBLISH free last"),
-                Message(1),
-            ],
-        ),
-        Case::new(
-            "without a valid position, the processes outside the queue are notified",
-            [
-                subscribe(),
-                grant_next(),
-                Message(1),
-                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 a"]),
-                words(&["RPUSH", "waiters", "b"]),
-                grant_next(),
-                Message(1),
-                ask("EXISTS lock:a waiters"),
-                ask("SET waiters x"),
-                grant_next(),
-                Message(1),
+                Messages,
             ],
         ),
         Case::new(
@@ -335,7 +340,7 @@ pub(super) fn grants() -> Vec<Case> {
                 ask("CONFIG SET maxmemory 1"),
                 ask("DEL lock:a"),
                 grant_next(),
-                Message(1),
+                Messages,
                 ask("GET lock:a"),
                 ask("CONFIG SET maxmemory 0"),
             ],
@@ -349,8 +354,7 @@ pub(super) fn grants() -> Vec<Case> {
                 ask("DEL lock:a"),
                 ask("RPUSH distributed-lock:fences x"),
                 grant_next(),
-                Message(1),
-                Message(1),
+                Messages,
                 ask("EXISTS lock:a waiters"),
             ],
         ),
@@ -360,7 +364,7 @@ pub(super) fn grants() -> Vec<Case> {
 pub(super) fn errors() -> Vec<Case> {
     vec![
         Case::new(
-            "out of memory, a release gives the lock to the first waiter, and no claim can join the queue",
+            "out of memory, a held lock still passes from one waiter to the next",
             [
                 subscribe(),
                 hold(),
@@ -369,12 +373,12 @@ pub(super) fn errors() -> Vec<Case> {
                 acquire("b"),
                 positions(),
                 release("me"),
-                Message(1),
+                Messages,
                 ask("GET lock:a"),
                 acquire("a"),
                 ask("PTTL lock:a"),
                 release("a"),
-                Message(1),
+                Messages,
                 acquire("b"),
                 ask("CONFIG SET maxmemory 0"),
                 ask("EXISTS lock:a waiters"),
@@ -417,8 +421,7 @@ pub(super) fn errors() -> Vec<Case> {
                 acquire("a"),
                 ask("RPUSH distributed-lock:fences x"),
                 release("me"),
-                Message(1),
-                Message(1),
+                Messages,
                 ask("EXISTS lock:a"),
                 acquire("a"),
                 ask("EXISTS lock:a waiters"),
@@ -430,18 +433,10 @@ pub(super) fn errors() -> Vec<Case> {
         Case::new(
             "an invalid time to live is refused",
             [
-                eval(
-                    "acquire_or_wait",
-                    &KEYS,
-                    &["me", "0", "1", "0", "4000", "9000", "a:granted:1", "1", "2", "1"],
-                ),
+                eval("acquire", &KEYS, &["me", "0", "1", "0", "0"]),
                 ask("EXISTS lock:a"),
                 hold(),
-                eval(
-                    "acquire_or_wait",
-                    &KEYS,
-                    &["me", "x", "1", "0", "4000", "9000", "a:granted:1", "1", "2", "1"],
-                ),
+                eval("acquire", &KEYS, &["me", "x", "1", "0", "0"]),
                 ask("PTTL lock:a"),
             ],
         ),

@@ -47,8 +47,14 @@ impl Observer {
         if !done.is_release() {
             return;
         }
+        // The claim that follows this word joins the wait queue.
+        let arguments = done.arguments.iter().take_while(|word| *word != b"successor");
         for lock in done.locks() {
-            for claim in done.claims().map(identity) {
+            for claim in arguments
+                .clone()
+                .filter(|word| is_claim(word))
+                .map(|word| identity(word))
+            {
                 self.released(server, lock, claim, holds(&done.before, lock, claim), done.at);
             }
         }
@@ -199,14 +205,7 @@ impl Done {
             }
             _ => None,
         });
-        published.or_else(|| match &self.reply {
-            // Each of several claims has a reply of its own, and one fencing token.
-            Reply::Array(replies) if self.claims().count() > 1 => {
-                let reply = replies.get(self.claims().position(|word| mentions(word, claim))?)?;
-                fences_in(reply, &self.writes).map(|fences| fences.start..fences.start + 1)
-            }
-            reply => fences_in(reply, &self.writes).filter(|_| self.names(claim)),
-        })
+        published.or_else(|| fences_in(&self.reply, &self.writes).filter(|_| self.names(claim)))
     }
 }
 

@@ -8,16 +8,17 @@ use lock_runtime::{LockError, LockGuard, LockManager, LostReason, current};
 use super::holding::Held;
 use super::{Context, Wanted, in_mode, request};
 use crate::observer::Mode;
-use crate::plan::millis;
+use crate::plan::{millis, pick};
 
 /// One task of a process, until the chaos is over.
 pub(super) async fn work(context: Context, manager: LockManager, mut rng: Rng) {
     while context.clock.now() < context.plan.chaos {
         let request = request(&context, &manager, &mut rng);
-        match rng.u32(..10) {
+        match rng.u32(..11) {
             0..4 => guarded(&context, request, &mut rng).await,
             4..8 => body(&context, &manager, request, &mut rng).await,
             8 => impatient(&context, request, &mut rng).await,
+            9 => neglected(&context, request, &mut rng).await,
             _ => inspect(&context, &manager, &mut rng).await,
         }
         tokio::time::sleep(millis(rng.u64(..30))).await;
@@ -140,6 +141,30 @@ async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mu
             context.observer().tally.abandoned += 1;
             context.note("gives up");
         }
+    }
+}
+
+/// Is not polled for a while, perhaps for longer than its lease and its wait. Then it goes on, or
+/// is dropped.
+async fn neglected(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
+    let asked = context.clock.now();
+    let mut call = Box::pin(request.acquire());
+    let acquired = match tokio::time::timeout(millis(rng.u64(..100)), &mut call).await {
+        Ok(acquired) => acquired,
+        Err(_) => {
+            context.note("is not polled");
+            let longest = *pick(rng, &[20, 300, 2_500]);
+            tokio::time::sleep(millis(rng.u64(..longest))).await;
+            if rng.u32(..4) == 0 {
+                context.observer().tally.abandoned += 1;
+                return context.note("gives up");
+            }
+            call.await
+        }
+    };
+    match acquired {
+        Ok(guard) => keep(context, guard, mode, asked, rng).await,
+        Err(error) => context.failed(&error),
     }
 }
 

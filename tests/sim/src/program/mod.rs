@@ -33,10 +33,9 @@ pub struct Context {
 /// How long a lock may take to be free in peace. All leases, and a server's time without a vote,
 /// are shorter.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A shutdown's time for bodies; and for all of it, with half a second for those that are told, and
-/// two for releases.
+/// A shutdown's time for bodies, and for all of it.
 const GRACE: Duration = Duration::from_secs(1);
-const SHUTDOWN: Duration = Duration::from_millis(3_600);
+const SHUTDOWN: Duration = Duration::from_secs(6);
 
 impl Context {
     /// Never held across an await.

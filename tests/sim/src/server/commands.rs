@@ -75,24 +75,7 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
         ("pttl", [key]) => Reply::Int(data.pttl(key)),
         ("pexpire", [key, ttl]) => reply(data.pexpire(key, ttl).map(|done| Reply::Int(done.into()))),
         ("rpush", [key, value]) => reply(data.rpush(key, value).map(Reply::Int)),
-        ("lpush", [key, value]) => reply(data.lpush(key, value).map(Reply::Int)),
-        ("linsert", [key, place, next, value]) if place.eq_ignore_ascii_case(b"before") => {
-            reply(data.linsert_before(key, next, value).map(Reply::Int))
-        }
         ("lrange", [key, from, to]) => reply(data.lrange(key).and_then(|all| range(all, from, to)).map(texts)),
-        ("llen", [key]) => reply(data.lrange(key).map(|all| count(all.iter()))),
-        ("lindex", [key, index]) => reply(integer(index).and_then(|index| data.lindex(key, index)).map(text)),
-        ("lset", [key, index, value]) => reply(
-            integer(index)
-                .and_then(|index| data.lset(key, index, value))
-                .map(|()| Reply::OK),
-        ),
-        ("lpop", [key]) => reply(data.lpop(key).map(text)),
-        ("lrem", [key, most, value]) => reply(
-            integer(most)
-                .and_then(|most| data.lrem(key, most, value))
-                .map(Reply::Int),
-        ),
         ("zadd", [key, score, member]) => reply(zadd(data, key, score, member)),
         ("zrem", [key, member]) => reply(data.zrem(key, member).map(|removed| Reply::Int(removed.into()))),
         ("zscore", [key, member]) => reply(data.zscore(key, member).map(|score| score.map_or(Reply::Nil, number))),
@@ -134,9 +117,9 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
         ),
         (
-            "get" | "mget" | "set" | "del" | "exists" | "pttl" | "pexpire" | "rpush" | "lpush" | "lrange" | "zadd"
-            | "zrem" | "zscore" | "zcard" | "zrangebyscore" | "zremrangebyscore" | "xadd" | "time" | "echo" | "wait"
-            | "role" | "publish" | "subscribe" | "select",
+            "get" | "mget" | "set" | "del" | "exists" | "pttl" | "pexpire" | "rpush" | "lrange" | "zadd" | "zrem"
+            | "zscore" | "zcard" | "zrangebyscore" | "zremrangebyscore" | "xadd" | "time" | "echo" | "wait" | "role"
+            | "publish" | "subscribe" | "select",
             _,
         ) => wrong_arguments(name),
         _ => unknown(version, command),

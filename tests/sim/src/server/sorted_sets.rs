@@ -1,4 +1,4 @@
-//! Sorted sets, as far as the holders of a lock need them.
+//! Sorted sets, as far as the holders and waiters of a lock need them.
 
 use std::collections::BTreeMap;
 

@@ -233,14 +233,14 @@ async fn a_fence_of_another_stream_is_not_counted() {
 #[tokio::test]
 async fn a_claim_that_got_no_fence_may_get_one_by_a_script() {
     for (script, arguments) in [
-        ("acquire", &[LOCK, FENCES, MINE, "5000", "1"][..]),
+        ("acquire_without_queue", &[LOCK, FENCES, MINE, "5000", "1"][..]),
         ("next_fence", &[LOCK, FENCES, "1"]),
     ] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
         world.take(MINE);
         world.prepare_fence(fence);
-        assert_eq!(world.send_script(script, 2, arguments), Reply::bulk(fence.to_string()));
+        world.send_script(script, 2, arguments);
         world.hold(0, &guard);
         world.assert_wrong(&[]);
     }
@@ -253,7 +253,7 @@ async fn a_lease_is_handed_on_only_with_the_fences_of_its_grant() {
         let mut world = World::new();
         // The first hold has the fencing token before this one.
         world.prepare_fence(fence - 1);
-        world.send_script("acquire", 2, &[LOCK, FENCES, MINE, "5000", count]);
+        world.send_script("acquire_without_queue", 2, &[LOCK, FENCES, MINE, "5000", count]);
         world.hold(0, &guard);
         world.assert_wrong(wrong);
     }
@@ -329,11 +329,15 @@ async fn a_release_grants_the_lock_to_a_waiter() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.take(THEIRS);
-    let position = ["5000", "5000", "a:granted:1", "1", "1", "1"];
-    let wait = [&[LOCK, FENCES, QUEUE, MINE, "5000", "1", "0"], &position[..]].concat();
-    world.send_script("acquire_or_wait", 3, &wait);
+    let keys = [LOCK, QUEUE, "holders", FENCES];
+    let position = ["", "1", "0", "5000", "5000", "1", "1", "1", "a:granted:1"];
+    world.send_script(
+        "acquire",
+        4,
+        &[&keys[..], &[MINE, "5000", "1", "0", "0"], &position].concat(),
+    );
     world.prepare_fence(fence);
-    world.send_script("release", 3, &[LOCK, FENCES, QUEUE, THEIRS, "0", "free"]);
+    world.send_script("release", 4, &[&keys[..], &[THEIRS, "0", "free"]].concat());
     world.hold(0, &guard);
     world.assert_wrong(&[]);
 }
@@ -370,7 +374,7 @@ fn what_belongs_to_waiters_must_have_a_time_to_live() {
         .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
     world.assert_wrong(&[]);
     world.send(&["SET", gap, "1"]);
-    world.send(&["RPUSH", QUEUE, "x"]);
+    world.send(&["ZADD", QUEUE, "1", "x"]);
     world
         .observer
         .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);

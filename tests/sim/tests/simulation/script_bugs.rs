@@ -51,7 +51,6 @@ fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static
 
 #[test]
 fn a_release_without_the_token_check_fails_a_seed() {
-    assert_found(one_server, "if is_held_by(held, value) and", "if held and", ENDED);
     assert_found(
         redlock,
         "if not is_held_by(held, value) then",
@@ -74,18 +73,17 @@ fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
 
 #[test]
 fn a_release_to_the_next_waiter_without_the_token_check_fails_a_seed() {
-    assert_found(one_server, "if is_own(held) then", "if held then", ENDED);
+    assert_found(one_server, "and token_of(lock.value) == claim.token", "and true", ENDED);
 }
 
 #[test]
 fn a_release_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
     assert_found(
         sharing,
-        "own_end = tonumber(redis.call('ZSCORE', lock.holders, value))",
-        "value, own_end = redis.call('ZRANGE', lock.holders, 0, 0)[1] or value, now",
+        "redis.call('ZREM', lock.holders, claim.value)",
+        "redis.call('ZREM', lock.holders, redis.call('ZRANGE', lock.holders, 0, 0)[1])",
         ENDED,
     );
-    assert_found(sharing, "if not is_own(held) then", "if false then", ENDED);
 }
 
 #[test]
@@ -105,17 +103,16 @@ fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
 
 #[test]
 fn an_acquire_that_ignores_the_holder_fails_a_seed() {
-    assert_found(one_server, "value, 'NX', 'PX'", "value, 'PX'", ENDED);
     assert_found(redlock, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
     assert_found(
         one_server,
-        "gap_ms = redis.pcall('GET', lock.name), nil",
-        "gap_ms = false, nil",
+        "if lock.value and not is_compatible(claim.mode, lock.mode) then",
+        "if false then",
         ENDED,
     );
     assert_found(
-        sharing_from::<12>,
-        "not lock.held or queues.is_compatible(mode, mode_of(lock.held))",
+        sharing,
+        "(one == 'shared') == (other == 'shared')",
         "true",
         "two holders at once",
     );
@@ -124,9 +121,9 @@ fn an_acquire_that_ignores_the_holder_fails_a_seed() {
 #[test]
 fn an_acquire_that_ignores_the_number_of_permits_fails_a_seed() {
     assert_found(
-        sharing_from::<30>,
-        "count < (permits or mode and math.huge or 1)",
-        "true",
+        sharing,
+        "return count < capacity(claim.mode)",
+        "return true",
         "too many holders",
     );
 }

@@ -2,6 +2,7 @@
 //! lock back without waiting for that, and ends immediately: in the way that it was told.
 
 use std::io::Read as _;
+use std::process::Stdio;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
@@ -61,6 +62,18 @@ pub(crate) fn run(arguments: &[&str]) {
             };
             tokio::spawn(exits).await.unwrap();
         }),
+        "exit after a call" => one_thread().block_on(async {
+            call_that_may_wait(url).await;
+            std::process::exit(0);
+        }),
+        "SIGSTOP after a call" => one_thread().block_on(async {
+            let mut stop = std::process::Command::new("sh");
+            stop.args(["-c", "read line; kill -STOP $PPID"]).stdin(Stdio::piped());
+            let mut stop = stop.spawn().unwrap();
+            call_that_may_wait(url).await;
+            // Waiting closes the shell's input.
+            stop.wait().unwrap();
+        }),
         "a panic" => {
             let _guard = one_thread().block_on(held(url));
             panic!("the test wants it");
@@ -79,6 +92,18 @@ fn several_threads() -> Runtime {
         .enable_all()
         .build()
         .unwrap()
+}
+
+/// Returns without the reply to its release. Its body ends with a line of input.
+async fn call_that_may_wait(url: &str) {
+    let locks = LockManager::connect(url).await.unwrap();
+    let body = async {
+        println!("held");
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+    };
+    locks.lock("job").ttl(TTL).wait(TTL).run(body).await.unwrap();
+    // A dropped manager would finish its releases.
+    std::mem::forget(locks);
 }
 
 /// The lock, when it is time to end.

@@ -152,14 +152,6 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns how long a waiter that stops polling keeps its position once the lock is free: three
--- polls of 500 ms, plus a margin for latency. The margin is in whole seconds, because the waiter's
--- row is rewritten whenever this result changes.
-CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
-RETURNS interval LANGUAGE sql IMMUTABLE
-AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
-  0) $$;
-
 -- Deletes a lock's expired waiters, and its expired holders unless a transaction is tied to them.
 CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -178,19 +170,19 @@ BEGIN
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
 
--- Notifies the first waiter, and those who can hold the lock together with it.
+-- Notifies the first waiter, and those behind it that fit together with it and with the holders.
 CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   waiting record;
   first_mode text;
-  notified bigint := 0;
+  taken bigint := (SELECT count(*) FROM holders(lock_name));
 BEGIN
   FOR waiting IN SELECT token, mode, max_holders FROM waiters(lock_name) ORDER BY since, token LOOP
-    EXIT WHEN waiting.mode <> first_mode OR notified >= waiting.max_holders;
+    EXIT WHEN waiting.mode <> first_mode OR (first_mode IS NOT NULL AND taken >= waiting.max_holders);
     PERFORM notify('waiter ' || waiting.token);
     first_mode := waiting.mode;
-    notified := notified + 1;
+    taken := taken + 1;
   END LOOP;
 END $$;
 
@@ -221,10 +213,10 @@ BEGIN
   INTO held FROM holders(lock_name);
   -- Summarize the earlier waiters in `ahead`. The claim may overtake them only if they could all
   -- hold the lock together with it. `ahead.excludes` is true if one of them could not: it wants
-  -- another mode, or its `max_holders` leaves no room for it after the holders and the waiters
-  -- before it.
+  -- another mode, or its `max_holders` leaves no room for it after the holders, the waiters
+  -- before it, and the claim.
   SELECT count(*), bool_or(mode <> request->>'mode'
-    OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
+    OR held.count + place >= max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
   INTO ahead FROM (
     SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiters(lock_name)
@@ -268,12 +260,12 @@ BEGIN
   INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, ttl, number)
   SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode',
     (request->'max_holders')::bigint,
-    (request->'calls')::bigint, arrival, deadline, position_ttl(request),
+    (request->'calls')::bigint, arrival, deadline, from_ms((request->'position_ms')::bigint),
     greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
       AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
-      AND ttl = position_ttl(request)
+      AND ttl = from_ms((request->'position_ms')::bigint)
       AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2))
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
     ttl = excluded.ttl, value = excluded.value;
@@ -300,7 +292,8 @@ END $$;
 -- Grants all of the claim's locks, or none. Returns:
 -- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a
 --   session that blocks VACUUM, if any)
--- - for a refusal: who blocks the claim, and for how long
+-- - for a refusal: an array that says, for each lock that refuses, who blocks it and for how long
+-- - for a cached result: `cached`, and `result` unless it is longer than `max_result_len`
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -310,7 +303,9 @@ DECLARE
   used text[];
   arrival timestamptz;
   refusal jsonb;
-  other text;
+  refusals jsonb := '[]';
+  cached text;
+  left_queues text[];
   new_fence bigint;
   low bigint;
   highest_horizon bigint;
@@ -341,24 +336,36 @@ BEGIN
     arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
       clock - from_ms((request->'waited_ms')::bigint), 'infinity');
     FOREACH lock_name IN ARRAY used LOOP
-      refusal := conflict(request, lock_name, arrival, clock);
-      EXIT WHEN refusal IS NOT NULL;
+      refusals := refusals || coalesce(conflict(request, lock_name, arrival, clock), '[]');
     END LOOP;
-    IF refusal IS NOT NULL THEN
-      IF request ? 'calls' THEN
-        -- Leave the other wait queues, because a claim waits for one lock at a time.
-        FOR other IN
-          DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own
-          RETURNING name
-        LOOP
-          PERFORM notify_waiters(other);
-        END LOOP;
-        PERFORM wait(request, lock_name, arrival,
-          CASE WHEN refusal->'is_full' <> 'true' THEN clock + position_ttl(request) END);
+  END IF;
+  -- Look for a result only now: a tied transaction may have committed it just before it let go of
+  -- the lock.
+  IF request ? 'max_result_len' THEN
+    cached := get_memo('result', names->>0);
+  END IF;
+  IF cached IS NOT NULL OR (refusals <> '[]' AND request ? 'calls') THEN
+    FOREACH lock_name IN ARRAY coalesce(used, '{}') LOOP
+      refusal := (SELECT r FROM jsonb_array_elements(refusals) r WHERE r->>'name' = lock_name);
+      IF cached IS NULL AND (refusal IS NOT NULL OR ((request->'keeps_free_keys')::boolean
+        AND EXISTS (SELECT FROM waiter WHERE name = lock_name AND token = own)))
+      THEN
+        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' IS DISTINCT FROM 'true'
+          THEN clock + from_ms((request->'position_ms')::bigint) END);
+      ELSE
+        DELETE FROM waiter WHERE name = lock_name AND token = own;
+        PERFORM notify_waiters(lock_name) WHERE FOUND;
       END IF;
-      RETURN refusal;
-    END IF;
-    DELETE FROM waiter WHERE name = ANY (used) AND token = own;
+    END LOOP;
+  END IF;
+  IF cached IS NOT NULL THEN
+    RETURN jsonb_build_object('cached', true, 'result',
+      CASE WHEN octet_length(cached) <= (request->'max_result_len')::numeric THEN cached END);
+  ELSIF refusals <> '[]' THEN
+    RETURN refusals;
+  ELSIF used IS NOT NULL THEN
+    WITH gone AS (DELETE FROM waiter WHERE name = ANY (used) AND token = own RETURNING name)
+    SELECT array_agg(name) INTO left_queues FROM gone;
     DELETE FROM holder WHERE name = ANY (used) AND token = own;
   END IF;
   new_fence := next_fence(highest_horizon);
@@ -373,6 +380,9 @@ BEGIN
       reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
+    -- A waiter with more permits may have been refused only so that this claim could go first.
+    PERFORM notify_waiters(each_name) FROM unnest(left_queues) each_name
+    WHERE EXISTS (SELECT FROM waiters(each_name) WHERE max_holders > (request->'max_holders')::bigint);
   END IF;
   -- `slow` lists the locks whose search was slow, probably because it had to skip many deleted
   -- rows. Move their horizons past those rows. This happens only after a grant, so that a waiter's
@@ -453,7 +463,12 @@ DECLARE
   lock_name text := request->'names'->>0;
   own uuid := request->>'token';
   keep_ms bigint := request->'keep_ms';
+  successor jsonb := request->'successor';
 BEGIN
+  IF successor IS NOT NULL THEN
+    PERFORM wait(successor, lock_name, clock - from_ms((successor->'waited_ms')::bigint),
+      clock + from_ms((successor->'position_ms')::bigint));
+  END IF;
   -- Delete the holder's row, unless `keep_ms` is not 0 or the row is locked. In those cases, the
   -- UPDATE below ends the lease. SKIP LOCKED avoids a deadlock: the holder's tied transaction may
   -- have locked the row, and the holder may wait for this release before it commits.

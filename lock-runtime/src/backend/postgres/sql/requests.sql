@@ -113,7 +113,8 @@ BEGIN
         FOR UPDATE SKIP LOCKED) AS held
       FROM (SELECT ordinality AS place, value AS request, value->'names'->>0 AS lock_name
         FROM jsonb_array_elements(requests) WITH ORDINALITY
-        WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' OFFSET 0) r
+        WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' AND NOT value ? 'successor'
+        OFFSET 0) r
       WHERE lock_name <> ALL (repeated) AND NOT EXISTS (SELECT FROM waiters(lock_name) OFFSET 0)
         AND NOT EXISTS (SELECT FROM job
           WHERE job_group = group_name(request->>'namespace', lock_name) OFFSET 0)
@@ -128,7 +129,7 @@ BEGIN
         WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
     FROM jsonb_array_elements(requests) WITH ORDINALITY
     WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL
-      AND value->'names'->>0 <> ALL (repeated)
+      AND NOT value ? 'max_result_len' AND value->'names'->>0 <> ALL (repeated)
     OFFSET 0) a
   WHERE CASE WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low) OFFSET 0)
     THEN false
@@ -201,7 +202,7 @@ BEGIN
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);
-      must_flush := must_flush OR reply ? 'fence';
+      must_flush := must_flush OR reply->'fence' IS NOT NULL;
     WHEN 'release' THEN
       reply := release(request, clock);
       must_flush := must_flush OR request->'keep_ms' <> '0';

@@ -1,4 +1,4 @@
-//! Sends concurrent requests as one pipeline.
+//! Sends all requests of a connection in order, and concurrent ones as one pipeline.
 //!
 //! Under load, this saves a socket write per request. It also saves server time, because acquires
 //! can share one XADD, and deletes can share one script call. A pipeline is sent without waiting
@@ -6,41 +6,34 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, Value};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::unconstrained;
+use tokio::time::Instant;
 
 use super::reply;
-use super::script::{DELETE_IF_EQUAL, Merge, MergeFn, words};
+use super::script::{DELETE_IF_EQUAL, words};
 use crate::backend::BoxFuture;
-use crate::backend::backlog::{Backlog, Sheddable};
+use crate::backend::net::writes::Writes;
 
 /// The maximum number of operations in one pipeline. The limit lets the server process one pipeline
 /// while the client builds the next.
 const MAX_OPERATIONS: usize = 32;
-/// At most this many sheddable requests (acquires that may be dropped under overload) are in
-/// flight. The rest wait in the [`Backlog`]. The limit allows 50,000 requests/s at an 80 ms round
-/// trip.
-pub(super) const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
-/// Each `SET NX` is normally followed by a PTTL, in case the lock is held. After this many
-/// successful SETs in a row, batches omit the PTTL. That saves a fifth of the server's time, but a
-/// SET that finds its lock held then needs a second round trip.
-const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
     /// Runs `set`, which is `SET key value NX GET PX ttl`. Returns its reply, a
-    /// [fencing token](reply::id_to_number) from `stream`, and optionally the lock's PTTL.
+    /// [fencing token](reply::id_to_number) from `stream`, and the lock's PTTL.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
-        withdrawal: Option<Withdrawal>,
     },
     /// Deletes the key if it has this value, and replies 1 if it did. Used on servers without a
     /// conditional delete command.
@@ -48,7 +41,6 @@ pub(crate) enum Operation {
         key: String,
         value: String,
     },
-    Merged(Cmd, Merge),
     Command(Cmd),
     Commands(Vec<Cmd>),
 }
@@ -73,32 +65,12 @@ impl Replies {
     }
 }
 
-/// Settles whether an acquire is sent or withdrawn by its caller: the first decision holds.
-///
-/// A withdrawn acquire needs no release. Under overload, a release for each acquire that timed out
-/// in the [`Backlog`] would leave the server no time for anything else.
-#[derive(Clone, Default)]
-pub(crate) struct Withdrawal(Arc<OnceLock<bool>>);
-
-impl Withdrawal {
-    /// Returns false if it is too late, because the acquire may have been sent.
-    pub(crate) fn withdraw(&self) -> bool {
-        *self.0.get_or_init(|| true)
-    }
-
-    /// Returns false if the acquire was withdrawn, and must not be sent.
-    pub(super) fn begin_send(&self) -> bool {
-        !*self.0.get_or_init(|| false)
-    }
-}
-
-type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
+/// Receives the replies, and how long the server took.
+type ReplySender = oneshot::Sender<Result<(Replies, Duration), RedisError>>;
 
 struct Request {
     operation: Operation,
-    sheddable: Option<Sheddable>,
-    withdrawal: Option<Withdrawal>,
-    /// Receives `None` if the request was dropped because of overload.
+    written: Option<Arc<Notify>>,
     replies: ReplySender,
 }
 
@@ -109,10 +81,8 @@ pub(crate) struct Batcher {
 
 #[derive(Default)]
 struct BatcherShared {
-    unsent: AtomicUsize,
     /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
-    sets_in_a_row: AtomicUsize,
     /// True once the server has cached [`DELETE_IF_EQUAL`], so that EVALSHA works.
     knows_delete_script: AtomicBool,
 }
@@ -120,53 +90,31 @@ struct BatcherShared {
 impl Batcher {
     /// Returns the batcher and the task that builds its batches. The task ends when the batcher is
     /// dropped.
-    pub(crate) fn new(connection: MultiplexedConnection) -> (Self, impl Future<Output = ()>) {
+    pub(crate) fn new(connection: MultiplexedConnection, writes: Arc<Writes>) -> (Self, impl Future<Output = ()>) {
         let ((requests, receiver), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
-        let task = run(connection, receiver, Arc::clone(&shared));
+        let task = run(connection, writes, receiver, Arc::clone(&shared));
         (Self { requests, shared }, task)
-    }
-
-    /// Returns true if a request is still waiting for its batch. A request sent directly on the
-    /// connection would overtake it.
-    pub(crate) fn has_unsent(&self) -> bool {
-        self.shared.unsent.load(Ordering::Acquire) > 0
     }
 
     pub(crate) fn answered(&self) -> u64 {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Sends the operation with the next batch. Under overload, a `sheddable` operation may be
-    /// overtaken by later ones, or dropped without being sent. If it is dropped, the result is
-    /// `None`.
+    /// Sends the operation with the next batch. `written` is notified when that is on the socket.
     pub(crate) fn send(
         &self,
         operation: Operation,
-        sheddable: Option<Sheddable>,
-        withdrawal: Option<Withdrawal>,
-    ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
+        written: Option<Arc<Notify>>,
+    ) -> impl Future<Output = Result<(Replies, Duration), RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
-        self.shared.unsent.fetch_add(1, Ordering::AcqRel);
         // Ignore a send error. The unsent request is dropped together with `sender`, so `replies`
         // resolves to the `runtime_ended` error below.
         drop(self.requests.send(Request {
             operation,
-            sheddable,
-            withdrawal,
+            written,
             replies: sender,
         }));
         replies.map(|replies| replies.map_err(|_| runtime_ended())?)
-    }
-
-    /// Sends the operation immediately, in its own pipeline.
-    pub(crate) async fn send_alone(
-        &self,
-        mut connection: MultiplexedConnection,
-        operation: Operation,
-    ) -> Result<Replies, RedisError> {
-        let mut batch = Batch::new([operation], true, &self.shared);
-        let replies = batch.send(&mut connection, &self.shared).await?;
-        Ok(batch.split(replies).next().unwrap_or_default())
     }
 }
 
@@ -174,109 +122,48 @@ fn runtime_ended() -> RedisError {
     io::Error::from(io::ErrorKind::BrokenPipe).into()
 }
 
-struct RequestQueue<'a> {
-    requests: mpsc::UnboundedReceiver<Request>,
-    next: Option<Request>,
-    backlog: Backlog<Request>,
-    /// The number of sheddable requests that have left this queue and have no reply yet.
-    sheddable_in_flight: usize,
-    unsent: &'a AtomicUsize,
-}
-
-impl RequestQueue<'_> {
-    fn has_ready(&self) -> bool {
-        self.next.is_some() || (self.backlog.len() > 0 && self.sheddable_in_flight < MAX_SHEDDABLE_IN_FLIGHT)
-    }
-
-    fn pop(&mut self) -> Option<Request> {
-        let has_room = self.sheddable_in_flight < MAX_SHEDDABLE_IN_FLIGHT;
-        loop {
-            let request = match self.next.take().or_else(|| self.requests.try_recv().ok()) {
-                Some(request) => match request.sheddable {
-                    Some(sheddable) if !has_room || self.backlog.len() > 0 => {
-                        self.backlog.push(sheddable, request);
-                        continue;
-                    }
-                    _ => request,
-                },
-                None if has_room => self.backlog.pop(|shed| {
-                    self.unsent.fetch_sub(1, Ordering::AcqRel);
-                    drop(shed.replies.send(Ok(None)));
-                })?,
-                None => return None,
-            };
-            // Return the request, unless it is an acquire (`sheddable`) whose caller was cancelled
-            // (`replies` is closed). The cancelled caller may already have sent its cleanup
-            // release. If the acquire arrived after that release, nothing would free the lock.
-            let is_cancelled = request.sheddable.is_some() && request.replies.is_closed();
-            if !is_cancelled && request.withdrawal.as_ref().is_none_or(Withdrawal::begin_send) {
-                return Some(request);
-            }
-            self.unsent.fetch_sub(1, Ordering::AcqRel);
-        }
-    }
-}
-
 async fn run(
     connection: MultiplexedConnection,
-    requests: mpsc::UnboundedReceiver<Request>,
+    writes: Arc<Writes>,
+    mut requests: mpsc::UnboundedReceiver<Request>,
     shared: Arc<BatcherShared>,
 ) {
-    let mut queue = RequestQueue {
-        requests,
-        next: None,
-        backlog: Backlog::default(),
-        sheddable_in_flight: 0,
-        unsent: &shared.unsent,
-    };
-    let (mut in_flight, mut left_over) = (FuturesUnordered::new(), None);
+    let (mut in_flight, mut next) = (FuturesUnordered::new(), None);
     loop {
-        while left_over.is_none() && !queue.has_ready() {
+        while next.is_none() {
             // Both branches are cancel safe.
             tokio::select! {
                 biased;
-                Some(sheddable) = in_flight.next() => queue.sheddable_in_flight -= sheddable,
-                request = queue.requests.recv() => match request {
+                Some(()) = in_flight.next() => {}
+                request = requests.recv() => match request {
                     None => return,
-                    request => queue.next = request,
+                    request => next = request,
                 },
             }
         }
-        // Poll `in_flight`, which delivers the replies of finished batches. The `select!` above
-        // does that too, but it never runs while requests keep arriving.
-        while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
-            queue.sheddable_in_flight -= sheddable;
-        }
         yield_once().await;
-        let (mut operations, mut senders, mut sheddable) = (Vec::<Operation>::new(), Vec::new(), 0);
-        while let Some(request) = left_over.take().or_else(|| queue.pop()) {
+        let (mut operations, mut senders, mut written) = (Vec::<Operation>::new(), Vec::new(), Vec::new());
+        while let Some(request) = next.take().or_else(|| requests.try_recv().ok()) {
             // Put two SETs of the same key into separate batches, because the SETs of one batch
             // share a fencing token.
             let key = request.operation.set_key();
             let is_repeated = key.is_some() && operations.iter().any(|other| other.set_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
-                left_over = Some(request);
+                next = Some(request);
                 break;
             }
-            sheddable += usize::from(request.sheddable.is_some());
             operations.push(request.operation);
             senders.push(request.replies);
+            written.extend(request.written);
         }
-        let count = operations.len();
-        if count == 0 {
-            continue;
-        }
-        let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
-        let batch = Batch::new(operations, asks_ttl, &shared);
-        // Build the future that sends the batch, and poll it once with `now_or_never`. Its first
-        // poll queues the pipeline on the connection, so polling here keeps the batches in order.
-        let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
-        let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
+        // The first poll queues the pipeline on the connection, so polling here keeps the batches
+        // in order.
+        let delivery = deliver(Batch::new(operations, &shared), senders, connection.clone(), &shared);
+        let mut delivery: BoxFuture<'_, ()> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
-            queue.sheddable_in_flight += sheddable;
             in_flight.push(delivery);
+            writes.notify_when_written(written);
         }
-        shared.unsent.fetch_sub(count, Ordering::AcqRel);
     }
 }
 
@@ -300,11 +187,13 @@ async fn deliver(
     mut connection: MultiplexedConnection,
     shared: &BatcherShared,
 ) {
+    let sent = Instant::now();
     match batch.send(&mut connection, shared).await {
         Ok(replies) => {
+            let latency = sent.elapsed();
             shared.answered.fetch_add(1, Ordering::Relaxed);
             for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
-                drop(sender.send(Ok(Some(replies))));
+                drop(sender.send(Ok((replies, latency))));
             }
         }
         Err(error) => {
@@ -316,13 +205,6 @@ async fn deliver(
 }
 
 impl Operation {
-    pub(super) fn take_withdrawal(&mut self) -> Option<Withdrawal> {
-        match self {
-            Self::SetNx { withdrawal, .. } => withdrawal.take(),
-            _ => None,
-        }
-    }
-
     pub(crate) fn set_key(&self) -> Option<&[u8]> {
         match self {
             Self::SetNx { set, .. } => key_of(set),
@@ -336,14 +218,13 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
 }
 
 /// The pipeline for a group of operations. Its commands are in this order: one script for all
-/// deletes, one script for all [`Merge::First`] calls, the other operations in their original
+/// deletes, the other operations in their original
 /// order, and one XADD for each fencing token stream.
 struct Batch {
     commands: Pipeline,
     /// Where each operation's replies are in the pipeline's reply.
     places: Vec<Place>,
     has_deletes: bool,
-    asks_ttl: bool,
     /// The index of the first XADD, whose reply is a fencing token.
     first_id: usize,
 }
@@ -352,19 +233,15 @@ struct Batch {
 enum Place {
     SetNx { set: usize, stream: usize },
     Delete { bit: usize },
-    Merged { script: usize, index: usize },
     Command(usize),
     Commands { first: usize, count: usize },
 }
 
 impl Batch {
-    fn new<O>(operations: O, asks_ttl: bool, shared: &BatcherShared) -> Self
-    where
-        O: AsRef<[Operation]> + IntoIterator<Item = Operation>,
-    {
-        let count = operations.as_ref().len();
+    fn new(operations: Vec<Operation>, shared: &BatcherShared) -> Self {
+        let count = operations.len();
         let (mut commands, mut places) = (Pipeline::with_capacity(count + 2), Vec::with_capacity(count));
-        let deletes = operations.as_ref().iter().filter_map(|operation| match operation {
+        let deletes = operations.iter().filter_map(|operation| match operation {
             Operation::Delete { key, value } => Some((key, value)),
             _ => None,
         });
@@ -381,38 +258,13 @@ impl Batch {
                 script.with_source()
             });
         }
-        let first_calls = operations.as_ref().iter().filter_map(|operation| match operation {
-            Operation::Merged(call, Merge::First(merge)) => Some((call, *merge)),
-            _ => None,
-        });
-        let script = commands.len();
-        add_merged(&mut commands, first_calls);
-        let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
-        let mut in_order = Vec::new();
+        let (mut streams, mut bit) = (Vec::<Arc<str>>::new(), 0);
         for operation in operations {
-            // Before an operation that cannot be merged, flush the script calls in `in_order` to
-            // `commands`, so that the order is kept. Otherwise an acquire could overtake an earlier
-            // release, or a release could overtake its own acquire.
-            if matches!(
-                operation,
-                Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
-            ) {
-                add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
-                in_order.clear();
-            }
             let first = commands.len();
             match operation {
-                Operation::Merged(call, Merge::InOrder(merge)) => {
-                    let index = in_order.len();
-                    places.push(Place::Merged { script: first, index });
-                    in_order.push((call, merge));
-                }
-                Operation::SetNx { set, stream, .. } => {
-                    let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
-                    commands.add_command(set);
-                    if let Some(pttl) = pttl {
-                        commands.add_command(pttl);
-                    }
+                Operation::SetNx { set, stream } => {
+                    let pttl = command(("PTTL", key_of(&set)));
+                    commands.add_command(set).add_command(pttl);
                     let known = streams.iter().position(|other| *other == stream);
                     places.push(Place::SetNx {
                         set: first,
@@ -423,10 +275,6 @@ impl Batch {
                 Operation::Delete { .. } => {
                     places.push(Place::Delete { bit });
                     bit += 1;
-                }
-                Operation::Merged(_, Merge::First(_)) => {
-                    places.push(Place::Merged { script, index });
-                    index += 1;
                 }
                 Operation::Command(command) => {
                     places.push(Place::Command(first));
@@ -441,7 +289,6 @@ impl Batch {
                 }
             }
         }
-        add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
         // Generate the fencing tokens (XADD) after all SETs, so that each token is larger than that
         // of the lock's previous holder.
@@ -458,7 +305,6 @@ impl Batch {
             commands,
             places,
             has_deletes,
-            asks_ttl,
             first_id,
         }
     }
@@ -475,14 +321,6 @@ impl Batch {
             let has_run = matches!(replies.first(), Some(Value::Int(_)));
             shared.knows_delete_script.store(has_run, Ordering::Relaxed);
         }
-        let mut sets = shared.sets_in_a_row.load(Ordering::Relaxed);
-        for place in &self.places {
-            if let Place::SetNx { set, .. } = place {
-                let was_free = replies.get(*set) == Some(&Value::Nil);
-                sets = if was_free { sets.saturating_add(1) } else { 0 };
-            }
-        }
-        shared.sets_in_a_row.store(sets, Ordering::Relaxed);
         Ok(replies)
     }
 
@@ -494,17 +332,13 @@ impl Batch {
                 first: [
                     replies.get_mut(set).map(std::mem::take),
                     replies.get(self.first_id + stream).cloned(),
-                    replies.get(set + 1).filter(|_| self.asks_ttl).cloned(),
+                    replies.get(set + 1).cloned(),
                 ],
                 rest: Vec::new(),
             },
             Place::Delete { bit } => Replies::one(match replies.first() {
                 Some(Value::Int(bits)) => Some(Value::Int(bits >> bit & 1)),
                 error => error.cloned(),
-            }),
-            Place::Merged { script, index } => Replies::one(match replies.get_mut(script) {
-                Some(Value::Array(each)) => each.get_mut(index).map(std::mem::take),
-                only_reply_or_error => only_reply_or_error.cloned(),
             }),
             Place::Command(index) => Replies::one(replies.get_mut(index).map(std::mem::take)),
             Place::Commands { first, count } => Replies {
@@ -515,87 +349,8 @@ impl Batch {
     }
 }
 
-fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd, MergeFn)>) {
-    let (calls, merges): (Vec<_>, Vec<_>) = calls.unzip();
-    if let Some(merge) = merges.first() {
-        commands.add_command(merge(&calls));
-    }
-}
-
 pub(crate) fn command(words: impl redis::ToRedisArgs) -> Cmd {
     let mut command = Cmd::with_capacity(7, 256);
     command.arg(words);
     command
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-    use crate::background::runtime::{BackgroundRuntime, Deadline};
-
-    #[test]
-    fn acquires_are_merged_unless_another_command_is_between_them() {
-        let merge = Merge::InOrder(|calls| command(calls.iter().flat_map(|call| words(call)).collect::<Vec<_>>()));
-        let acquire = |key| Operation::Merged(command(("EVALSHA", key)), merge);
-        let delete = Operation::Delete {
-            key: "c".into(),
-            value: "value".into(),
-        };
-        let operations = vec![
-            acquire("a"),
-            Operation::Command(command(("DEL", "b"))),
-            acquire("b"),
-            delete,
-            acquire("c"),
-        ];
-        let batch = Batch::new(operations, false, &BatcherShared::default());
-        let is_key = |word: &&[u8]| matches!(*word, b"a" | b"b" | b"c");
-        let keys: Vec<_> = batch
-            .commands
-            .cmd_iter()
-            .map(|call| words(call).filter(is_key).collect::<Vec<_>>().concat())
-            .collect();
-        assert_eq!(keys, [&b"c"[..], b"a", b"b", b"bc"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_full_connection_sends_releases_and_later_only_the_acquires_that_are_still_wanted() {
-        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
-        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
-        let ((sender, requests), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
-        let batcher = Batcher {
-            requests: sender,
-            shared,
-        };
-        let acquire = |key: &str, withdrawal: Option<&Withdrawal>| {
-            let set = Operation::SetNx {
-                set: command(("SET", key)),
-                stream: "fences".into(),
-                withdrawal: None,
-            };
-            let sheddable = Sheddable::new(key.as_bytes(), &deadline);
-            batcher.send(set, Some(sheddable), withdrawal.cloned())
-        };
-        let (in_time, too_late) = (Withdrawal::default(), Withdrawal::default());
-        drop(acquire("cancelled", None));
-        let _withdrawn = acquire("withdrawn", Some(&in_time));
-        let _wanted = acquire("wanted", Some(&too_late));
-        drop(batcher.send(Operation::Commands(Vec::new()), None, None));
-        let mut queue = RequestQueue {
-            requests,
-            next: None,
-            backlog: Backlog::default(),
-            sheddable_in_flight: MAX_SHEDDABLE_IN_FLIGHT,
-            unsent: &batcher.shared.unsent,
-        };
-        assert_eq!(queue.pop().unwrap().operation.set_key(), None);
-        assert!(queue.pop().is_none() && !queue.has_ready());
-        assert!(in_time.withdraw());
-        queue.sheddable_in_flight -= 1;
-        assert!(queue.has_ready());
-        assert_eq!(queue.pop().unwrap().operation.set_key(), Some(&b"wanted"[..]));
-        assert!(queue.pop().is_none() && !too_late.withdraw());
-    }
 }

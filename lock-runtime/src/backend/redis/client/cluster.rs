@@ -16,7 +16,7 @@ use super::connection::{CommandError, Connection};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::add_address;
 use super::hash_slot::SLOTS;
-use super::replication::{ReplicaConfirmation, ReplicatedServer};
+use super::replication::ReplicatedServer;
 use super::reply::{self, field};
 use super::script::ScriptCall;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
@@ -88,7 +88,6 @@ impl Cluster {
         &self,
         slot: u16,
         call: &ScriptCall,
-        confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
         let mut ask_address: Option<String> = None;
@@ -109,7 +108,7 @@ impl Cluster {
                 None => (node, false),
                 Some(other) => (self.0.node(&other)?, true),
             };
-            let reply = node.run_script(call, with_asking, confirmation, deadline).await;
+            let reply = node.run_script(call, with_asking, deadline).await;
             match reply {
                 Err(CommandError::Moved(address)) => {
                     self.0.record_moved(slot, &address);
@@ -258,9 +257,6 @@ impl ClusterShared {
             (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
-            // Do not open a separate connection on each caller's tokio runtime. In a cluster, each
-            // runtime would need one to every node.
-            false,
         );
         map.nodes.insert(Arc::from(address), (endpoint, node.clone()));
         Ok(node)
@@ -293,6 +289,14 @@ impl ClusterShared {
 
     /// Reads the slot map from the first node that replies.
     async fn read_slots(&self, deadline: &Deadline) -> BackendResult<()> {
+        let (this, owned) = (self.this.upgrade().ok_or_else(no_node)?, deadline.clone());
+        let read = deadline
+            .runtime()
+            .run(async move { this.read_slots_once(&owned).await });
+        read.await.unwrap_or_else(|| Err(no_node()))
+    }
+
+    async fn read_slots_once(&self, deadline: &Deadline) -> BackendResult<()> {
         let before = self.map.lock().version;
         let _refreshing = self.refresh_lock.lock().await;
         if self.map.lock().version != before {

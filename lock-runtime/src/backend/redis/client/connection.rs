@@ -1,29 +1,31 @@
 //! One connection to a server, with many requests in flight.
 
-use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use redis::{Cmd, RedisError, Value};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{MAX_SHEDDABLE_IN_FLIGHT, Operation, Withdrawal};
+use super::batch::{Operation, Replies, command};
 use super::connection_pool::ConnectionsShared;
 use super::endpoint::Opened;
-use super::error::{CLUSTER_NODE, classify, code, is_forbidden, no_reply};
+use super::error::{CLUSTER_NODE, classify, code, no_reply};
 use super::native_commands::NativeCommands;
-use super::script::{Merge, ScriptCall, SentScripts};
-use crate::backend::backlog::{Sheddable, overloaded};
-use crate::backend::{Applied, BackendError};
+use super::reply;
+use super::script::{ScriptCall, SentScripts};
+use crate::backend::{Applied, BackendError, BackendResult, admit};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// Requests are sent in batches once more than this many are in flight. Below that, batching is no
-/// faster than sending each request separately.
-const MAX_UNBATCHED: usize = 4;
+/// Renewals and releases do not count, so they wait behind this many requests at most.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
+/// How long the server waits for its replicas.
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A connection to a server. It is cheap to clone, and requests arrive in the order in which they
 /// were sent.
@@ -46,8 +48,11 @@ pub(crate) struct ConnectionState {
     native_commands: Option<NativeCommands>,
     sent_scripts: SentScripts,
     in_flight: AtomicUsize,
-    /// The number of replies delivered to callers.
-    replies: AtomicU64,
+    acquires: Semaphore,
+    /// How many WAIT commands have been sent.
+    waits: AtomicU64,
+    /// The number of the last WAIT that was answered, and its reply. Locked while one is in flight.
+    last_wait: tokio::sync::Mutex<(u64, usize)>,
     latency: Latency,
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
     /// arrives.
@@ -71,7 +76,9 @@ impl Connection {
             native_commands,
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
-            replies: AtomicU64::new(0),
+            acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
+            waits: AtomicU64::new(0),
+            last_wait: tokio::sync::Mutex::default(),
             latency: Latency::default(),
             is_stalled: AtomicBool::new(false),
             dead: CancellationToken::new(),
@@ -90,7 +97,7 @@ impl Connection {
     /// Returns a counter that increases as replies arrive, including replies to requests that have
     /// timed out.
     pub(crate) fn progress(&self) -> u64 {
-        self.state.replies.load(Ordering::Relaxed) + self.state.opened.batcher.answered()
+        self.state.opened.batcher.answered()
     }
 
     /// Makes a stalled connection usable again after it has received a reply.
@@ -108,10 +115,26 @@ impl Connection {
         self.state.in_flight.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns a [`Withdrawal`] if an acquire may have to wait in the backlog. Otherwise it would
-    /// not be worth its allocation.
-    pub(crate) fn withdrawal(&self) -> Option<Withdrawal> {
-        (self.state.in_flight.load(Ordering::Relaxed) >= MAX_SHEDDABLE_IN_FLIGHT).then(Withdrawal::default)
+    /// Waits until an acquire may be sent. Keep the permit until its reply has arrived.
+    pub(crate) async fn admit(&self, deadline: &Deadline) -> BackendResult<SemaphorePermit<'_>> {
+        admit(&self.state.acquires, deadline).await
+    }
+
+    /// Returns how many replicas have confirmed all that was written on this connection so far.
+    /// Concurrent callers share one WAIT.
+    pub(crate) async fn wait_for_replicas(&self, wanted: usize, deadline: &Deadline) -> BackendResult<usize> {
+        let earlier_waits = self.state.waits.load(Ordering::Relaxed);
+        let last = deadline.limit(self.state.last_wait.lock()).await;
+        let mut last = last.map_err(|_| no_reply("waiting for the replicas of", Applied::Unknown))?;
+        if last.0 <= earlier_waits {
+            let number = self.state.waits.fetch_add(1, Ordering::Relaxed) + 1;
+            let wait = command(("WAIT", wanted, crate::telemetry::millis(WAIT_TIMEOUT)));
+            *last = match self.run_command(&wait, deadline).await? {
+                Value::Int(count) => (number, usize::try_from(count).unwrap_or(0)),
+                other => return Err(reply::unexpected(&other)),
+            };
+        }
+        Ok(last.1)
     }
 
     /// Returns true if the server supports `SET … NX GET`, which can acquire a free lock without a
@@ -131,84 +154,42 @@ impl Connection {
         }
     }
 
-    /// Returns false if the connection's runtime has shut down, or the server has closed the
-    /// connection.
-    pub(crate) fn is_open(&self) -> bool {
-        self.state.opened.driver.strong_count() > 0
-    }
-
     /// Runs a script by its hash, or by its source if the server replies NOSCRIPT.
     ///
     /// The first call of a script on this connection sends the source at once. After a restart or a
     /// failover it would otherwise take two round trips, and later calls could overtake it.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         if !self.state.sent_scripts.insert(call) {
-            match self.send(call.by_hash(), call.merge, Some(call), deadline).await {
+            match self.send(call.by_hash().clone(), call.written.clone(), deadline).await {
                 Err(CommandError::NoScript) => {}
-                // The batcher may have merged this call with others, and one forbidden key fails
-                // them all. Retry this call alone.
-                Err(CommandError::Other(failure)) if call.merge.is_some() && is_forbidden(&failure) => {}
                 reply => return reply,
             }
         }
-        let with_source = call.with_source();
-        Box::pin(self.send(&with_source, None, Some(call), deadline)).await
+        Box::pin(self.send(call.with_source(), call.written.clone(), deadline)).await
     }
 
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        self.send(command, None, None, deadline).await
+        self.send(command.clone(), None, deadline).await
     }
 
     async fn send(
         &self,
-        command: &Cmd,
-        merge: Option<Merge>,
-        call: Option<&ScriptCall>,
+        command: Cmd,
+        written: Option<Arc<Notify>>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
-        let reply = pin!(async {
-            let withdrawal = call.and_then(|call| call.withdrawal.clone());
-            if self.is_busy() || withdrawal.is_some() {
-                let sheddable = call.and_then(|call| call.sheddable);
-                let operation = match merge {
-                    Some(merge) => Operation::Merged(command.clone(), merge),
-                    None => Operation::Command(command.clone()),
-                };
-                let replies = self.state.opened.batcher.send(operation, sheddable, withdrawal).await?;
-                return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
-            }
-            let mut multiplexed = self.state.opened.connection.clone();
-            Box::pin(async move { multiplexed.send_packed_command(command).await })
-                .await
-                .map(Some)
-        });
-        let reply = self.exchange(reply, deadline).await?;
-        self.check(reply.ok_or_else(overloaded)?)
+        let replies = self.exchange(Operation::Command(command), written, deadline).await?;
+        self.check(replies.into_values().next().unwrap_or_default())
     }
 
     /// Sends the commands of an operation together, and returns its replies.
     pub(crate) async fn run(
         &self,
-        mut operation: Operation,
+        operation: Operation,
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
-        let batcher = &self.state.opened.batcher;
-        // Box the large `send_alone` future, so that batched requests do not pay for copying it.
-        let replies = pin!(async {
-            let withdrawal = operation.take_withdrawal();
-            if self.is_busy() || withdrawal.is_some() {
-                let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
-                return batcher.send(operation, sheddable, withdrawal).await;
-            }
-            let connection = self.state.opened.connection.clone();
-            Box::pin(batcher.send_alone(connection, operation)).await.map(Some)
-        });
-        let replies = self.exchange(replies, deadline).await?.ok_or_else(overloaded)?;
+        let replies = self.exchange(operation, None, deadline).await?;
         Ok(replies.into_values().map(|reply| self.check(reply)))
-    }
-
-    fn is_busy(&self) -> bool {
-        self.state.in_flight.load(Ordering::Relaxed) > MAX_UNBATCHED || self.state.opened.batcher.has_unsent()
     }
 
     fn check(&self, reply: Value) -> Result<Value, CommandError> {
@@ -218,13 +199,14 @@ impl Connection {
         }
     }
 
-    /// Awaits `reply` until the deadline, or until the connection is found to be dead. `reply` is
-    /// borrowed, because taking it by value would make the returned future several times larger.
-    async fn exchange<T>(
+    /// Awaits the replies until the deadline, or until the connection is found to be dead.
+    async fn exchange(
         &self,
-        mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
+        operation: Operation,
+        written: Option<Arc<Notify>>,
         deadline: &Deadline,
-    ) -> Result<T, CommandError> {
+    ) -> Result<Replies, CommandError> {
+        let mut reply = pin!(self.state.opened.batcher.send(operation, written));
         let (state, runtime) = (&*self.state, deadline.runtime());
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
@@ -239,11 +221,9 @@ impl Connection {
                 Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
             }
         };
-        let reply = reply.map_err(|error| self.command_error(error))?;
-        let latency = runtime.clock.now().since(sent);
+        let (reply, latency) = reply.map_err(|error| self.command_error(error))?;
         state.latency.record(latency);
         runtime.latency.record(latency);
-        state.replies.fetch_add(1, Ordering::Relaxed);
         self.recover();
         Ok(reply)
     }

@@ -1,10 +1,4 @@
-//! The connections to one server: one on the background runtime, and one on each tokio runtime that
-//! sends requests.
-//!
-//! A request through the background runtime costs two thread switches in each direction, which take
-//! about as long as the request itself. A connection on the caller's runtime avoids these switches.
-//! While that connection is still opening, or is broken, requests use the background connection
-//! instead of waiting.
+//! The connection to one server. It runs on the background thread, and is replaced when it breaks.
 //!
 //! When replies stop, a second connection probes the server. If only the probe gets a reply, the
 //! first connection is dead: its requests fail, and their callers retry. Otherwise the server may
@@ -14,17 +8,14 @@
 //! while a server is down, its commands wait up to 9.4 s for a new connection regardless of the
 //! response timeout (measured with redis 1.8.1).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
 use redis::cmd;
-use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::instrument::WithSubscriber;
 
 use super::batch::Operation;
@@ -35,9 +26,8 @@ use super::native_commands::NativeCommands;
 use super::url;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::hedge::hedged;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
-use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
 /// How long a new connection waits for the replies to `ServerLocator::check_server` and HELLO.
@@ -45,11 +35,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime. If that
-/// runtime's thread is blocked, an immediate reconnect would fail too.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// When the pool tracks this many runtimes, it forgets those that have no open connection.
-const SWEEP_THRESHOLD: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct Connections(Arc<ConnectionsShared>);
@@ -62,7 +47,6 @@ pub(crate) struct ConnectionsShared {
     /// the server may have restarted.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
-    /// The connection on the background runtime.
     current: Mutex<Option<Connection>>,
     /// Notified when a stalled connection gets a reply.
     pub(crate) recovered: Notify,
@@ -73,30 +57,14 @@ pub(crate) struct ConnectionsShared {
     /// The error of the last connection attempt, reported to callers that time out while
     /// connecting.
     last_error: Mutex<Option<String>>,
-    /// The application's tokio runtimes that have sent a request. `None` if per-runtime connections
-    /// are disabled.
-    callers: Mutex<Option<HashMap<runtime::Id, CallerRuntime>>>,
-}
-
-struct CallerRuntime {
-    connection: Option<Connection>,
-    was_connected: bool,
-    /// How many more requests use the background connection before this runtime opens its own. A
-    /// short-lived runtime thus never opens one.
-    first_requests: u8,
-    /// The earliest time at which a request may start opening a connection on this runtime. It is
-    /// `NEVER` while a connection is being opened, or if the runtime has no I/O driver.
-    open_after: BootInstant,
 }
 
 impl Connections {
-    /// Creates the pool without connecting. With `per_runtime`, each caller's runtime gets its own
-    /// connection.
+    /// Does not connect yet.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
-        per_runtime: bool,
     ) -> Self {
         Self(Arc::new(ConnectionsShared {
             failover_epoch: locator.failover_epoch(),
@@ -108,90 +76,31 @@ impl Connections {
             was_connected: AtomicBool::new(false),
             connecting: Arc::default(),
             last_error: Mutex::default(),
-            callers: Mutex::new(per_runtime.then(HashMap::new)),
         }))
     }
 
-    /// Returns a separate pool for the same server, with only a background connection. Does not
-    /// connect yet.
-    pub(crate) fn dedicated(&self) -> Self {
-        let (locator, data_loss_epoch) = (Arc::clone(&self.0.locator), Arc::clone(&self.0.data_loss_epoch));
-        Self::new(locator, data_loss_epoch, self.0.background.clone(), false)
-    }
-
-    /// Returns the current runtime's connection, or else the background connection. If neither is
-    /// open, this waits only briefly for the background connection, so that the caller can try
-    /// another server.
+    /// Returns the connection. If it is not open, this waits only briefly, so that the caller can
+    /// try another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        match self
-            .of_caller(deadline.runtime())
-            .or_else(|| self.0.current_connection())
-        {
+        match self.0.current_connection() {
             Some(connection) => Ok(connection),
             None => Box::pin(self.open(&deadline.within(STALL_TIMEOUT.1))).await,
         }
     }
 
-    /// Returns the background connection, waiting until the deadline for it to open. Cancel safe.
+    /// Returns the connection, waiting until the deadline for it to open. Cancel safe.
     pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        let connected = deadline.limit(self.0.connect()).await;
-        connected.map_err(|_| self.0.connect_timeout())?
-    }
-
-    /// Returns the calling runtime's connection, if it is usable. The connection is opened in the
-    /// background on the runtime's fifth request.
-    fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
-        let caller = Handle::try_current().ok()?;
-        if caller.id() == background.handle().id() {
-            return None;
-        }
-        let mut guard = self.0.callers.lock();
-        let callers = guard.as_mut()?;
-        let now = || background.clock.now();
-        let Some(runtime) = callers.get_mut(&caller.id()) else {
-            if callers.len() >= SWEEP_THRESHOLD {
-                // Forget the runtimes that have no open connection. They may have shut down, and
-                // tokio does not report that. A runtime that is still running is added again on its
-                // next request.
-                callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
-            }
-            let runtime = CallerRuntime {
-                connection: None,
-                was_connected: false,
-                first_requests: 3,
-                open_after: now(),
-            };
-            callers.insert(caller.id(), runtime);
-            return None;
-        };
-        if let Some(connection) = &runtime.connection
-            && connection.state.failover_epoch == self.0.epoch()
-        {
-            return (!connection.is_stalled()).then(|| connection.clone());
-        }
-        if runtime.first_requests > 0 || now() < runtime.open_after {
-            runtime.first_requests = runtime.first_requests.saturating_sub(1);
-            return None;
-        }
-        runtime.open_after = BootInstant::NEVER;
-        let previous = runtime.connection.take();
-        drop(guard);
-        drop(previous);
-        background.spawn(Arc::clone(&self.0).open_on_caller_runtime(caller));
-        None
-    }
-
-    /// Closes the connections on the callers' runtimes. No new ones are opened.
-    pub(crate) fn close(&self) {
-        let callers = self.0.callers.lock().take();
-        drop(callers);
+        let shared = Arc::clone(&self.0);
+        let connect = async move { shared.connect().await }.with_current_subscriber();
+        let connected = deadline.limit(deadline.runtime().run(connect)).await;
+        connected.ok().flatten().ok_or_else(|| self.0.connect_timeout())?
     }
 }
 
 impl ConnectionsShared {
-    /// Returns the background connection, unless it is stalled or was opened before the last
+    /// Returns the connection, unless it is stalled or was opened before the last
     /// failover.
     fn current_connection(&self) -> Option<Connection> {
         let connection = self.current.lock().clone()?;
@@ -216,7 +125,7 @@ impl ConnectionsShared {
         // Read the epoch first, so that a failover during the lookup marks this connection as
         // outdated.
         let failover_epoch = self.epoch();
-        let open = || async {
+        let open = async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
             let explain = |failure| url::explain_connect_failure(failure, &endpoint);
             let opened = endpoint.open().await.map_err(explain)?;
@@ -227,7 +136,7 @@ impl ConnectionsShared {
         let result = tokio::select! {
             biased;
             connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
-            result = hedged(&self.background, open) => result,
+            result = open => result,
         };
         *self.last_error.lock() = result.as_ref().err().map(|failure| failure.reason.clone());
         let connection = result?;
@@ -314,52 +223,6 @@ impl ConnectionsShared {
         }
     }
 
-    async fn open_on_caller_runtime(self: Arc<Self>, caller: Handle) {
-        let failover_epoch = self.epoch();
-        let (connection, open_after) = match timeout(REPLY_TIMEOUT, self.open_on(&caller, failover_epoch)).await {
-            Ok(Ok(connection)) => (Some(connection), self.now()),
-            Ok(Err(OpenError::NoIo)) => (None, BootInstant::NEVER),
-            Ok(Err(OpenError::Failed)) | Err(_) => (None, self.now().plus(RETRY_DELAY)),
-        };
-        let mut callers = self.callers.lock();
-        let Some(runtime) = callers.as_mut().and_then(|callers| callers.get_mut(&caller.id())) else {
-            return;
-        };
-        let replaces_another = connection.is_some() && std::mem::replace(&mut runtime.was_connected, true);
-        (runtime.connection, runtime.open_after) = (connection, open_after);
-        drop(callers);
-        if replaces_another {
-            self.data_loss_epoch.send_modify(|count| *count += 1);
-        }
-    }
-
-    async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
-        let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Fetch the user and password here, on the background runtime, because the application's
-        // `credentials` callback may not work on the caller's runtime.
-        let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
-        let opening = endpoint.clone();
-        // The task needs no deadline of its own: when the timeout in `open_on_caller_runtime` drops
-        // this future, the task is aborted.
-        let connecting =
-            AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None).await }));
-        let opened = match connecting.await {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(failure)) => {
-                tracing::debug!(
-                    reason = failure.reason,
-                    "could not connect on the caller's runtime; its requests will use the background thread"
-                );
-                return Err(OpenError::Failed);
-            }
-            // Tokio panics if the runtime has no I/O driver.
-            Err(error) if error.is_panic() => return Err(OpenError::NoIo),
-            Err(_) => return Err(OpenError::Failed),
-        };
-        let checked = self.check_server(&endpoint, opened, failover_epoch).await;
-        checked.map_err(|_| OpenError::Failed)
-    }
-
     /// Verifies the server with `ServerLocator::check_server` and detects which optional commands
     /// it supports, in one round trip.
     async fn check_server(
@@ -396,30 +259,12 @@ impl ConnectionsShared {
     /// Set `same_server` if a reconnect would probably reach the same server. The pool then limits
     /// how often it reconnects.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
-        let now = self.now();
-        let mut current = self.current.lock();
-        if current.as_ref().is_some_and(|current| current.is(connection)) {
-            if !same_server || now.since(connection.state.opened_at) >= MIN_CONNECTION_AGE {
-                *current = None;
-            }
-            return;
-        }
-        drop(current);
-        let mut guard = self.callers.lock();
-        let mut callers = guard.iter_mut().flat_map(HashMap::values_mut);
-        let runtime = callers.find(|runtime| runtime.connection.as_ref().is_some_and(|other| other.is(connection)));
-        let previous = runtime.and_then(|runtime| {
-            runtime.open_after = if same_server { now.plus(RETRY_DELAY) } else { now };
-            runtime.connection.take()
-        });
-        drop(guard);
+        let may_replace = !same_server || self.now().since(connection.state.opened_at) >= MIN_CONNECTION_AGE;
+        let discarded = self
+            .current
+            .lock()
+            .take_if(|current| may_replace && current.is(connection));
         // Drop the connection outside the mutex, because dropping it wakes its task.
-        drop(previous);
+        drop(discarded);
     }
-}
-
-enum OpenError {
-    Failed,
-    /// The runtime has no I/O driver.
-    NoIo,
 }

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -19,6 +19,7 @@ use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
+use crate::backend::net::writes::Writes;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, cause};
 use crate::background::runtime::boxed;
 
@@ -33,9 +34,6 @@ const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Shows whether the connection is still open: this `Weak` can be upgraded only while the
-    /// socket's I/O task is running.
-    pub(crate) driver: Weak<()>,
 }
 
 #[derive(Clone)]
@@ -123,7 +121,7 @@ impl Endpoint {
         loop {
             let time_left = deadline.saturating_duration_since(Instant::now());
             let opened = match self.login_with_timeout(time_left).await {
-                Ok(login) => self.open_multiplexed(&login, Some(deadline)).await,
+                Ok(login) => self.open_multiplexed(&login, deadline).await,
                 Err(failure) => Err(failure),
             };
             match opened {
@@ -148,7 +146,7 @@ impl Endpoint {
         connected.map_err(|error| self.login_failure(error))
     }
 
-    pub(crate) async fn login(&self) -> BackendResult<RedisConnectionInfo> {
+    async fn login(&self) -> BackendResult<RedisConnectionInfo> {
         self.login_with_timeout(CONNECT_TIMEOUT).await
     }
 
@@ -169,37 +167,21 @@ impl Endpoint {
         })
     }
 
-    /// Opens a connection that runs on the current tokio runtime. Pass `None` as `deadline` if that
-    /// runtime may have timers disabled, because tokio would panic.
-    pub(crate) async fn open_multiplexed(
-        &self,
-        login: &RedisConnectionInfo,
-        deadline: Option<Instant>,
-    ) -> BackendResult<Opened> {
-        let stream = self.open_stream(deadline).await?;
+    async fn open_multiplexed(&self, login: &RedisConnectionInfo, deadline: Instant) -> BackendResult<Opened> {
+        let (writes, deadline) = (Arc::<Writes>::default(), Some(deadline));
+        let stream = writes.watch(self.open_stream(deadline).await?);
         let connecting = async {
             let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
             connected.map_err(|error| self.login_failure(error))
         };
         let (connection, driver) = with_deadline(deadline, connecting, || self.connect_timeout()).await?;
-        let ((batcher, batches), is_running) = (Batcher::new(connection.clone()), Arc::new(()));
-        let opened = Opened {
-            connection,
-            batcher,
-            driver: Arc::downgrade(&is_running),
-        };
-        // The driver future does the socket I/O. It ends when the last clone of the connection is
-        // dropped.
-        let driver = async move {
-            driver.await;
-            drop(is_running);
-        };
-        // Run the batcher and the driver in one task, so that writing a batch needs no thread
-        // switch.
+        let (batcher, batches) = Batcher::new(connection.clone(), Arc::clone(&writes));
+        // The driver does the socket I/O until the last clone of the connection is dropped.
+        // It shares a task with the batcher, so that it writes each batch at once.
         tokio::spawn(boxed(async move {
-            join(batches, driver).await;
+            join(batches, writes.drive(driver)).await;
         }));
-        Ok(opened)
+        Ok(Opened { connection, batcher })
     }
 
     async fn open_stream(&self, deadline: Option<Instant>) -> BackendResult<Box<dyn Stream>> {

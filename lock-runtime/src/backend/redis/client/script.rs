@@ -1,13 +1,11 @@
 //! Lua script calls. A call sends the script's hash, or its source if the server may not know the
 //! script.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use redis::{Cmd, Script, ToRedisArgs, cmd};
-
-use super::batch::Withdrawal;
-use crate::backend::backlog::Sheddable;
+use redis::{Cmd, Script, ToRedisArgs, Value, cmd};
+use tokio::sync::Notify;
 
 pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
 pub(crate) static DELETE_IF_EQUAL: LuaScript = LuaScript::new(include_str!("delete_if_equal.lua"));
@@ -39,23 +37,19 @@ impl SentScripts {
 pub(crate) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
-    pub(super) sheddable: Option<Sheddable>,
-    pub(crate) withdrawal: Option<Withdrawal>,
-    pub(super) merge: Option<Merge>,
+    /// Set if the call acquires a lock.
+    pub(crate) acquire: Option<AcquireCall>,
+    /// Notified when the call has been written to the socket.
+    pub(crate) written: Option<Arc<Notify>>,
 }
 
-/// How a batch merges several calls of the same script into one call. The merged call's reply is an
-/// array with one element per original call.
+/// A call that acquires a lock. It counts towards its connection's limit, and may await replicas.
 #[derive(Clone, Copy)]
-pub(crate) enum Merge {
-    /// All calls of the script in the batch are merged into one, which is sent before the batch's
-    /// unmerged calls.
-    First(MergeFn),
-    /// Only consecutive calls are merged, so that no call overtakes another command.
-    InOrder(MergeFn),
+pub(crate) struct AcquireCall {
+    pub(crate) min_replicas: usize,
+    /// Returns true if the script's reply needs the replicas' confirmation.
+    pub(crate) is_granted: fn(&Value) -> bool,
 }
-
-pub(crate) type MergeFn = fn(&[&Cmd]) -> Cmd;
 
 impl LuaScript {
     pub(crate) const fn new(text: &'static str) -> Self {
@@ -74,9 +68,8 @@ impl LuaScript {
         ScriptCall {
             script: self,
             by_hash,
-            sheddable: None,
-            withdrawal: None,
-            merge: None,
+            acquire: None,
+            written: None,
         }
     }
 }
@@ -92,21 +85,6 @@ impl ScriptCall {
             self.by_hash.arg(arg);
         }
         self
-    }
-
-    /// Allows the call to be delayed or dropped when its connection is overloaded.
-    pub(crate) fn with_sheddable(mut self, sheddable: Sheddable) -> Self {
-        self.sheddable = Some(sheddable);
-        self
-    }
-
-    /// Allows the call to be merged with other calls of the same script in its batch. The keys of
-    /// all these calls must be on one server.
-    ///
-    /// A batch tells scripts apart only by their [`Merge`] variant, so no two scripts may use the
-    /// same variant.
-    pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
-        Self { merge, ..self }
     }
 
     pub(crate) fn by_hash(&self) -> &Cmd {

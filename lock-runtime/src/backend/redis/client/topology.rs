@@ -8,7 +8,7 @@ use redis::{Cmd, Value};
 use super::cluster::Cluster;
 use super::connection::{CommandError, Connection};
 use super::hash_slot::slot;
-use super::replication::{ReplicaConfirmation, ReplicatedServer};
+use super::replication::ReplicatedServer;
 use super::script::{COMMAND, ScriptCall, words};
 use crate::backend::BackendResult;
 use crate::background::runtime::Deadline;
@@ -56,22 +56,10 @@ impl Topology {
         }
     }
 
-    pub(crate) fn close(&self) {
-        if let Self::Single { node, .. } = self {
-            node.connections.close();
-        }
-    }
-
     /// Runs a script on the server that owns `key`. All keys of the script must be in the same slot
     /// as `key`.
-    pub(crate) async fn run(
-        &self,
-        key: &str,
-        call: &ScriptCall,
-        confirmation: Option<&ReplicaConfirmation>,
-        deadline: &Deadline,
-    ) -> BackendResult<Value> {
-        Ok(self.send(key, call, confirmation, deadline).await?)
+    pub(crate) async fn run(&self, key: &str, call: &ScriptCall, deadline: &Deadline) -> BackendResult<Value> {
+        Ok(self.send(key, call, deadline).await?)
     }
 
     /// Runs a command in the slot of `key`, following cluster redirects. The command's first
@@ -84,19 +72,13 @@ impl Topology {
         let mut words = words(command);
         let (name, own_key) = (words.next(), words.next());
         let script = COMMAND.keys(1).arg((own_key, name)).args(words);
-        Box::pin(self.run(key, &script, None, deadline)).await
+        Box::pin(self.run(key, &script, deadline)).await
     }
 
-    async fn send(
-        &self,
-        key: &str,
-        call: &ScriptCall,
-        confirmation: Option<&ReplicaConfirmation>,
-        deadline: &Deadline,
-    ) -> Result<Value, CommandError> {
+    async fn send(&self, key: &str, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         match self {
-            Self::Single { node, .. } => node.run_script(call, false, confirmation, deadline).await,
-            Self::Cluster(cluster) => Box::pin(cluster.run_script(slot(key), call, confirmation, deadline)).await,
+            Self::Single { node, .. } => node.run_script(call, false, deadline).await,
+            Self::Cluster(cluster) => Box::pin(cluster.run_script(slot(key), call, deadline)).await,
         }
     }
 
@@ -106,10 +88,9 @@ impl Topology {
         &self,
         key: &str,
         call: &ScriptCall,
-        confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
     ) -> BackendResult<Option<Value>> {
-        unsplit(self.send(key, call, confirmation, deadline).await)
+        unsplit(self.send(key, call, deadline).await)
     }
 }
 

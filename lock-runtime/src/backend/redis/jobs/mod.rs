@@ -102,7 +102,7 @@ impl RedisJobStore {
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
         let deadline = crate::backend::deadline(&self.background, timeout)?;
         loop {
-            let reply = self.servers.run(&self.keys[0], call, None, &deadline).await?;
+            let reply = self.servers.run(&self.keys[0], call, &deadline).await?;
             if reply::repair_status(&reply).is_none() {
                 return Ok(reply);
             }
@@ -148,7 +148,7 @@ impl JobStore for RedisJobStore {
             let script = self.call(&HAS_UNFINISHED).arg(group);
             let deadline = crate::backend::deadline(&self.background, timeout)?;
             let [calls, _, groups, ..] = &self.keys;
-            let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
+            let last_job = match self.servers.run_unsplit(calls, &script, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // `None` means that the script did not run, because a slot migration has spread its

@@ -64,7 +64,7 @@ async fn repair(
 ) -> BackendResult<()> {
     while let Some(background) = background.upgrade() {
         let deadline = Deadline::after(&background, STEP_TIMEOUT);
-        let steps = (0..STEPS_PER_ROUND_TRIP).map(|_| servers.run(key, step, None, &deadline));
+        let steps = (0..STEPS_PER_ROUND_TRIP).map(|_| servers.run(key, step, &deadline));
         match try_join_all(steps).await?.last().and_then(repair_status) {
             None => break,
             Some(RepairStatus::Advanced) => {}

@@ -1,40 +1,111 @@
--- Acquires an exclusive lock without waiting. Returns the fencing token, or {0, pttl, value} if the
--- lock has another holder. The token comes from `stream`. The caller may omit that key, because it
--- can be on another cluster node; the script then returns -1 as the token.
+-- Grants all of a claim's locks, or none.
 --
--- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
--- 7.0 drops the error code of a raised error.
-local lock, stream = KEYS[1], KEYS[2]
-local value, ttl_ms, fences = ARGV[1], ARGV[2], ARGV[3]
+-- KEYS: for each lock, the lock, its wait queue and its holder set. Then the fencing token stream,
+-- and for a call with `once` its cached result. Returns one of:
+-- - {'granted', first fencing token, free permits}
+-- - {'cached', result}, without the result if it is longer than `max_result_len`
+-- - {'refused', arrival time}, then index, remaining ms and value for each lock that refuses
+local claim = claim_of(ARGV[1])
+local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
+-- Only a claim that wants a position has these arguments. `QueueRequest` describes them.
+local arrival, keeps_free_keys, only_looks = tonumber(ARGV[6]), ARGV[7] == '1', ARGV[8] == '1'
+local waiter = ARGV[9] and {unpack(ARGV, 9)}
+local count = math.floor((#KEYS - 1) / 3)
+local stream, result_key = unpack(KEYS, 3 * count + 1)
 
-local set, held = redis.pcall('SET', lock, value, 'NX', 'PX', ttl_ms), nil
-if not set or set.err then
-  held = redis.pcall('GET', lock)
-  if type(held) == 'table' then
-    return held
+local locks = {}
+for i = 1, count do
+  local lock = read_lock(KEYS[3 * i - 2], KEYS[3 * i - 1], KEYS[3 * i], stream)
+  if lock.error then
+    return lock.error
   end
-  if held and not is_held_by(held, value) then
-    return {0, redis.call('PTTL', lock), held}
+  local own = entry_of(lock, claim)
+  locks[i], arrival = lock, arrival or own and own.since
+end
+claim.since = arrival or (waiter or waited_us ~= '0') and select(2, now()) - waited_us or math.huge
+
+local result = result_key and redis.call('GET', result_key)
+if result then
+  if leave(locks[1], claim) then
+    settle(locks[1])
   end
-  if set then
-    return set
+  return {'cached', #result <= tonumber(max_result_len) and result or nil}
+end
+
+-- Returns who is in the claim's way, and in how many ms that may change by itself.
+local function blocker(lock)
+  local first = lock.entries[1]
+  if not lock.value then
+    return first.value == GAP and '' or first.value, first.valid_until - now()
+  end
+  local left = redis.call('PTTL', lock.name)
+  local first_end = is_compatible(claim.mode, lock.mode)
+    and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
+  left = first_end and math.min(left, first_end - now()) or left
+  return oldest_holder(lock.value, lock.holders, lock.mode and now()), left
+end
+
+local refusal = {'refused', waiter and claim.since or 0}
+for index, lock in ipairs(locks) do
+  lock.refuses = not is_holder(lock, claim) and not fits(lock, claim)
+  if lock.refuses then
+    local value, left = blocker(lock)
+    for _, part in ipairs({index - 1, left, value}) do
+      table.insert(refusal, part)
+    end
   end
 end
-local fence, refused = -1, nil
-if stream then
-  fence, refused = draw_fences(stream, fences)
+
+if refusal[3] or only_looks then
+  for _, lock in ipairs(locks) do
+    local has_left = false
+    if waiter and (lock.refuses or only_looks or keeps_free_keys and entry_of(lock, claim)) then
+      join(lock, claim, waiter)
+      mark(lock.name, lock.value)
+    else
+      has_left = leave(lock, claim)
+    end
+    -- Notify nobody unless something has changed, or waiters would wake each other forever.
+    if has_left or lock.entries[1] and not lock.value and not lock.is_reserved then
+      settle(lock)
+    elseif lock.is_reserved and select(2, entry_of(lock, claim)) == 1 then
+      pass_on(lock)
+    end
+  end
+  return refusal
 end
+
+if not claim.mode and is_holder(locks[1], claim) then
+  -- A claim that has its lock already must succeed even if the server is out of memory. Redis
+  -- ignores its memory limit after a script's first write.
+  redis.call('PEXPIRE', locks[1].name, ttl_ms)
+end
+local fence, refused = draw_fences(stream, fences)
 if refused then
-  if set then
-    redis.call('DEL', lock)
-  end
   return refused
 end
-if not set then
-  -- The claim already holds the lock, so this is a resent request. Restart the ttl, and write the
-  -- value again. With `min_replicas`, the client sends WAIT after this script. WAIT confirms only
-  -- this connection's writes, and the first request may have written the value on another
-  -- connection.
-  redis.call('SET', lock, held or value, 'PX', ttl_ms)
+local free_permits = tonumber(claim.mode) or 0
+for _, lock in ipairs(locks) do
+  -- The first of several holders replaces the lock's value. During a slot migration, the last
+  -- holder leaves the holder set, and then deletes the lock if its value is unchanged.
+  local is_first = lock.count == 0
+  -- Write the holder set first, so that a user without permission for it takes no lock.
+  if claim.mode then
+    if is_first then
+      redis.call('DEL', lock.holders)
+    end
+    lock.count = lock.count + redis.call('ZADD', lock.holders, now() + ttl_ms, claim.value)
+    redis.call('PEXPIRE', lock.holders, ttl_ms)
+    free_permits = math.max(math.min(free_permits, (tonumber(claim.mode) or 0) - lock.count), 0)
+  end
+  if is_first then
+    redis.call('SET', lock.name, claim.value, 'PX', ttl_ms)
+  else
+    end_with_last(lock.name, lock.holders, (now()))
+  end
+  lock.value, lock.mode = claim.value, claim.mode
+  if leave(lock, claim) then
+    notify_front(lock)
+  end
 end
-return fence
+return {'granted', fence, free_permits}

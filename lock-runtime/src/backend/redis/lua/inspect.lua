@@ -16,10 +16,11 @@ end
 if type(held) == 'table' then
   return held
 end
-if not held or held == '' then
+-- A lock that is reserved for a waiter has no holder (see lib/wait_queues.lua).
+if not held or held == '' or string.sub(held, -6) == '\t-next' then
   return false
 end
-local positions = queue and redis.pcall('LRANGE', queue, 0, 999) or {}
+local positions = queue and redis.pcall('ZRANGE', queue, 0, 999) or {}
 local now, count = 0, 1
 if #positions > 0 or mode_of(held) then
   -- Without permission for TIME, all wait queue entries and holders count as valid.
@@ -32,11 +33,8 @@ if holders and mode_of(held) then
 end
 local reply = {oldest_holder(held, holders, now), redis.call('PTTL', lock), count}
 for i = 1, #positions do
-  local valid_until, calls, claim =
-    string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
-  -- Skip expired entries, and placeholder entries, whose `calls` is 0. A placeholder is not a
-  -- waiter: it keeps the lock free for a moment, so that other lock libraries, which poll, can get
-  -- it.
+  local claim, valid_until, calls = string.match(positions[i], '^([^\n]*)\n(%d+) %d+ %d+ (%d+) ')
+  -- Skip expired entries, and gaps for other lock libraries, whose `calls` is 0.
   if valid_until and tonumber(valid_until) >= now and calls ~= '0' then
     reply[#reply + 1] = calls
     reply[#reply + 1] = claim

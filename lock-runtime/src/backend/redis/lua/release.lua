@@ -1,43 +1,79 @@
--- Releases an exclusive lock and grants it to the first waiter. A claim that is only waiting leaves
--- the wait queue instead.
+-- Releases a claim's lock, removes its entry from the wait queue, and passes the lock on. Returns
+-- 1 (released), 0 (missing) or 2 (held by another claim).
 --
--- - `next_gap`: an optional key. If it is given, the release occasionally leaves the lock free for
---   a moment, so that other lock libraries, which only poll, can get it. The key stores when that
---   is next due.
 -- - `stay_ms`: how long the lock stays held after this release (`hold_at_least`).
 -- - `channel`: where the release is published, for subscribers outside the wait queue.
+-- - `kind` is '' or one of these, followed by its arguments:
+--   - 'force': ends all holders, if the lock still has the value `ARGV[1]`.
+--   - 'successor', value, microseconds waited, entry: adds that claim to the wait queue.
+--   - 'result', record, ttl in ms: caches a result under `KEYS[5]`. Returns 1 if this or an earlier
+--     request has cached it, or 0 if the lock was lost first.
 --
--- Returns 1 (released), 0 (missing) or 2 (held by another claim).
-local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
+-- Otherwise `KEYS[5]` is optional, and stores when the next gap for other lock libraries is due.
+local lock, claim = read_lock(unpack(KEYS, 1, 4)), claim_of(ARGV[1])
+local stay_ms, channel, kind = tonumber(ARGV[2]), ARGV[3], ARGV[4]
+local GAP_MS, GAP_PERIOD_MS = 110, 1600
 
-local function delete()
-  redis.call('DEL', name)
+claim.mode = kind ~= 'force' and claim.mode
+local has_left, holds = leave(lock, claim), is_holder(lock, claim)
+if lock.error then
+  return lock.error
+end
+
+if kind == 'result' then
+  if not holds then
+    return redis.pcall('GET', KEYS[5]) == ARGV[5] and 1 or 0
+  end
+  local stored = redis.pcall('SET', KEYS[5], ARGV[5], 'PX', ARGV[6])
+  if stored.err then
+    return stored
+  end
+  -- The first entry is notified below.
+  for i = 2, #lock.entries do
+    notify(lock.entries[i])
+  end
+elseif kind == 'successor' then
+  local successor = claim_of(ARGV[5])
+  successor.since = select(2, now()) - ARGV[6]
+  join(lock, successor, {unpack(ARGV, 7)})
+end
+
+local reply = holds and 1 or lock.value and not (claim.mode and lock.mode) and 2 or 0
+if claim.mode and lock.mode then
+  if holds then
+    lock.count = lock.count - redis.call('ZREM', lock.holders, claim.value)
+  end
+  if holds and stay_ms > 0 then
+    lock.count = lock.count + redis.call('ZADD', lock.holders, now() + stay_ms, claim.value)
+  end
+  lock.value = end_with_last(lock.name, lock.holders, (now())) and lock.value
+elseif holds and stay_ms > 0 then
+  redis.call('PEXPIRE', lock.name, stay_ms)
+elseif holds then
+  lock.value, lock.count = false, 0
+  if lock.mode then
+    redis.call('DEL', lock.holders)
+  end
+end
+
+-- Other libraries poll (redis-py every 100 ms), so they would never get a lock that always passes
+-- straight to the next waiter.
+local first, next_gap = lock.entries[1], kind ~= 'result' and KEYS[5]
+local opens_gap = false
+if next_gap and holds and first and not lock.value then
+  local due = tonumber(redis.pcall('GET', next_gap))
+  opens_gap = not (due and due > now())
+    and not redis.pcall('SET', next_gap, now() + GAP_PERIOD_MS, 'PX', 20 * GAP_PERIOD_MS).err and due
+end
+if opens_gap then
+  join(lock, {value = GAP, token = GAP, since = 0}, {GAP_MS, '0', '0', '0', '0', ''})
+end
+-- The first waiter must learn when the lock will be free.
+if opens_gap or holds and stay_ms > 0 then
+  notify(first)
+end
+
+if not settle(lock) and (holds or has_left and not lock.value) then
   redis.pcall('PUBLISH', channel, '')
-  return 1
 end
-
-local lock, held = {name = name, stream = stream, queue = queue}, redis.pcall('GET', name)
-if is_held_by(held, value) and stay_ms == '0' then
-  -- Fast path: nobody waits. LINDEX also returns no string if this Redis user may not read the wait
-  -- queue. There may be waiters then, but they retry on their own timers.
-  local first = redis.pcall('LINDEX', queue, '0')
-  if type(first) ~= 'string' then
-    return delete()
-  end
-  local now = server_ms()
-  if next_gap then
-    local queues = wait_queues(value, now)
-    queues.open_gap_if_due(lock, next_gap)
-    return queues.release(lock, held, 0, channel)
-  end
-  -- Fast path: the first entry belongs to another claim, and needs no special case of `grant_next`.
-  local position = parse_position(first, now)
-  if position.is_valid and position.fences ~= '0'
-    and not string.find(first, token_of(value), 1, true)
-    and type(redis.pcall('LPOP', queue)) == 'string'
-  then
-    return grant(lock, position, now) and 1 or delete()
-  end
-end
-return wait_queues(value, server_ms()).release(lock, held, tonumber(stay_ms), channel)
+return reply

@@ -18,6 +18,7 @@ use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
 use crate::fence::Fence;
+use crate::holder::StoredLock;
 
 /// The minimum and maximum time to wait for the remaining votes once a majority has replied. Within
 /// these bounds the wait is a tenth of the ttl, so that a hanging server uses up little of the
@@ -141,7 +142,9 @@ impl QuorumServers {
                     fence
                 }
             }
-            VoteResult::Held(holder) => return Ok(Acquired::Busy(holder)),
+            VoteResult::Held(holder) => {
+                return Ok(Acquired::refused(holder.unwrap_or_else(|| StoredLock::unknown(None))));
+            }
             VoteResult::Split => return Err(split_vote()),
             VoteResult::Undecided => return Err(no_majority(count.failures, "voted")),
         };

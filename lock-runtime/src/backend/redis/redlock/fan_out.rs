@@ -1,17 +1,16 @@
 //! Sends the same request to all servers, and yields the replies as they arrive. The requests run
-//! in the caller's task. If the `FanOut` is dropped, the unfinished requests continue in a spawned
-//! task.
+//! in the task that polls the `FanOut`. If that is dropped, the unfinished requests continue in a
+//! spawned task.
 
 use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::servers::QuorumServers;
 use crate::backend::BoxFuture;
-use crate::background::runtime::{BackgroundRuntime, boxed};
+use crate::background::runtime::BackgroundRuntime;
 
 pub(super) struct FanOut<T: Send + 'static> {
     in_flight: FuturesUnordered<BoxFuture<'static, T>>,
@@ -50,13 +49,6 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         }
         let mut rest = std::mem::take(&mut self.in_flight);
         let finish = async move { while rest.next().await.is_some() {} };
-        let rest = self.tasks.track_future(finish);
-        // Spawn the unfinished requests on the caller's runtime if there is one, to avoid a thread
-        // switch. If that runtime shuts down, the requests are dropped. No lock leaks then, because
-        // releases continue in the background.
-        match Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(boxed(rest))),
-            Err(_) => drop(self.background.spawn(rest)),
-        }
+        self.background.spawn(self.tasks.track_future(finish));
     }
 }

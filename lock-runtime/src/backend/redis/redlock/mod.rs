@@ -79,14 +79,15 @@ use self::fence_proposer::FenceProposals;
 use self::restart_guard::RestartGuard;
 use self::servers::QuorumServers;
 use self::subscription::QuorumSubscription;
+use crate::backend::notifier::Notifier;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::endpoint;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
-    BackendResult, BoxFuture, Capabilities, Claim, Released, Renewed, SubscribeTo, Subscription, invalid,
+    AcquireRequest, Acquired, Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult,
+    BoxFuture, Capabilities, Claim, Release, Released, Renewed, SubscribeTo, Subscription, invalid,
 };
 use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
@@ -225,14 +226,8 @@ impl Backend for RedlockBackend {
         })
     }
 
-    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
-        Box::pin(self.0.release(claim, after, ttl))
-    }
-
-    fn close(&self) {
-        for member in &self.0.members {
-            member.close();
-        }
+    fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released> {
+        Box::pin(self.0.release(claim, release.after, ttl))
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
@@ -240,15 +235,15 @@ impl Backend for RedlockBackend {
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
-        if let SubscribeTo::Grant(claim) = to
-            && claim.keys.are_several()
-        {
-            return AnyOf::each_lock(claim, |part| self.subscribe(SubscribeTo::Grant(part)));
-        }
-        let subscriptions = self.0.members.iter().map(|member| member.subscribe_release(to.name()));
+        let SubscribeTo::Release(name) = to else {
+            // Redlock has neither wait queues nor jobs.
+            return Box::new(Arc::<Notifier>::default().subscribe());
+        };
+        let subscriptions = self.0.members.iter().map(|member| member.subscribe_release(name));
         Box::new(QuorumSubscription {
             subscriptions: subscriptions.collect(),
             quorum: self.0.quorum(),
+            background: self.0.background.clone(),
         })
     }
 }

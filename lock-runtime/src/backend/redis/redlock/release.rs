@@ -12,7 +12,7 @@ use super::servers::QuorumServers;
 use crate::backend::redis::release::Wake;
 use crate::backend::release_retries::{LateRequest, SendRelease};
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
-use crate::background::runtime::RunToEnd;
+use crate::background::thread_exit;
 
 impl QuorumServers {
     /// Releases the claim on all servers. Returns as soon as enough servers have replied to decide
@@ -51,7 +51,7 @@ impl QuorumServers {
         if after == AfterRelease::Nothing {
             self.releases.record_released(claim.value.token);
         }
-        let (background, tasks) = (self.background()?, self.releases.tasks());
+        let background = self.background()?;
         let pending_claim = self.remove_claim(claim);
         Ok(FanOut::new(self, &background, |server| {
             let release = ServerRelease {
@@ -62,14 +62,14 @@ impl QuorumServers {
                 wake,
                 servers: Arc::clone(self),
             };
-            let releases = self.releases.clone();
-            let release = async move {
+            let (releases, in_progress) = (self.releases.clone(), thread_exit::begin_release());
+            async move {
+                let _delays_exit = in_progress;
                 if release.is_needless() {
                     return Ok(Released::Missing);
                 }
                 releases.release(after, ttl, Arc::new(release).sender()).await
-            };
-            RunToEnd::new(&background, tasks, release)
+            }
         }))
     }
 }

@@ -98,6 +98,7 @@ impl RedisBackend {
     ) -> BackendResult<Vote> {
         let deadline = self.deadline(timeout)?;
         let connection = self.0.topology.connection("", &deadline).await?;
+        let _permit = connection.admit(&deadline).await?;
         let released = || {
             BackendError::transient(
                 "the lock request was not sent to this Redlock server, because the caller has already released the lock or given up",
@@ -120,7 +121,7 @@ impl RedisBackend {
     /// get larger tokens.
     pub(super) async fn raise_fence(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Raise> {
         let deadline = self.deadline(timeout)?;
-        match self.0.topology.run("", call, None, &deadline).await? {
+        match self.0.topology.run("", call, &deadline).await? {
             Value::Int(-1) => Ok(Raise::NotHeld),
             Value::Int(0) => Ok(Raise::Raised),
             Value::Int(1..) => Ok(Raise::Reached),
@@ -133,7 +134,7 @@ impl RedisBackend {
     pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;
-        self.0.topology.run("", &call, None, &deadline).await.map(drop)
+        self.0.topology.run("", &call, &deadline).await.map(drop)
     }
 
     /// Returns, for each lock, how many managers are subscribed to its release. The result is empty

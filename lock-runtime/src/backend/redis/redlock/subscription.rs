@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::timeout;
 
 use crate::backend::redis::subscriptions::ChannelSubscription;
 use crate::backend::{BoxFuture, Notification, Subscription};
+use crate::background::runtime::RuntimeRef;
 
 /// After the first server announces a release, how long to wait for a majority to announce it too.
 /// A waiter that tried at once would find the lock still held on the other servers.
@@ -16,6 +16,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 pub(super) struct QuorumSubscription {
     pub(super) subscriptions: Vec<ChannelSubscription>,
     pub(super) quorum: usize,
+    pub(super) background: RuntimeRef,
 }
 
 impl Subscription for QuorumSubscription {
@@ -30,7 +31,7 @@ impl Subscription for QuorumSubscription {
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        let quorum = self.quorum;
+        let (quorum, background) = (self.quorum, &self.background);
         let mut notified: FuturesUnordered<_> = self.subscriptions.iter_mut().map(Subscription::notified).collect();
         Box::pin(async move {
             notified.next().await;
@@ -41,7 +42,10 @@ impl Subscription for QuorumSubscription {
             };
             // Wait up to `BATCH_DELAY` for a majority of the servers to announce the release. After
             // a timeout, wake the waiter anyway: its next acquire shows whether the lock is free.
-            drop(timeout(BATCH_DELAY, others).await);
+            if let Some(background) = background.get() {
+                let limit = background.clock.now().plus(BATCH_DELAY);
+                let _announced_or_slow = background.timeout_at(limit, others).await;
+            }
             Notification::Changed
         })
     }

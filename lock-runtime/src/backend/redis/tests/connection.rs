@@ -1,6 +1,5 @@
 //! When a connection counts as dead.
 
-use futures_util::future::join_all;
 use redis::cmd;
 use tokio::time::{Duration, timeout};
 
@@ -12,15 +11,10 @@ async fn a_connection_is_alive_while_it_has_replies_to_requests_that_have_timed_
     let backend = backend(&server);
     let deadline = backend.deadline(LONG).unwrap();
     let connection = backend.0.topology.connection(NAME, &deadline).await.unwrap();
-    // BLPOP blocks only this connection, so a new one would reply sooner. The first calls cause the
-    // later ones to be batched.
+    // BLPOP blocks only this connection, so a new one would reply sooner.
     let slow = cmd("BLPOP").arg(("nothing", "0.1")).clone();
-    let first = join_all((0..8).map(|_| connection.run_command(&slow, &deadline)));
-    let last = async {
-        for _ in 0..30 {
-            drop(timeout(Duration::ZERO, connection.run_command(&slow, &deadline)).await);
-        }
-        connection.run_command(&cmd("PING"), &deadline).await
-    };
-    assert!(tokio::join!(biased; first, last).1.is_ok());
+    for _ in 0..30 {
+        drop(timeout(Duration::ZERO, connection.run_command(&slow, &deadline)).await);
+    }
+    assert!(connection.run_command(&cmd("PING"), &deadline).await.is_ok());
 }

@@ -154,24 +154,6 @@ async fn the_first_waiter_gets_the_lock_from_a_server_without_memory() {
     assert_eq!(crate::backend::redis::tests::holder(&server), None);
 }
 
-/// The waiter behind the new holder may not poll before the next release, so the grant marks the
-/// lock for it.
-#[tokio::test]
-async fn a_grant_marks_the_lock_and_tells_the_second_waiter_that_it_is_next() {
-    let server = Server::start();
-    let holder = Process::new(&server).await;
-    let (mut first, mut second) = (Process::new(&server).await, Process::new(&server).await);
-    holder.acquire().await;
-    first.join_queue().await;
-    second.join_queue().await;
-    assert_eq!(holder.release().await, Released::Done);
-    let next = async { while second.subscription.notified().await != Notification::Next {} };
-    timeout(TIMEOUT, next).await.expect("a notification");
-    first.claim.is_contended = false;
-    assert_eq!(first.release().await, Released::Done);
-    assert!(second.holds(&server));
-}
-
 #[tokio::test]
 async fn a_lock_that_stays_taken_notifies_the_first_waiter() {
     let server = Server::start();
@@ -182,7 +164,7 @@ async fn a_lock_that_stays_taken_notifies_the_first_waiter() {
     assert_eq!(holder.release_with(AfterRelease::TakenFor(rest)).await, Released::Done);
     next.notified().await;
     match next.acquire().await {
-        Acquired::Queued(Some(holder)) => assert!(holder.remaining <= Some(rest + Duration::from_millis(1))),
+        Acquired::Refused(refusal) => assert!(refusal.holders[0].remaining <= Some(rest + Duration::from_millis(1))),
         other => panic!("{other:?}"),
     }
 }
@@ -203,7 +185,7 @@ async fn many_processes_exclude_each_other_and_no_grant_is_lost() {
                 let fence = match process.acquire().await {
                     Acquired::Granted { fences, .. } => fences.first,
                     // Do not send another acquire, which would hide a lost grant.
-                    Acquired::Busy(_) | Acquired::Queued(_) => process.granted().await,
+                    _ => process.granted().await,
                 };
                 assert!(!taken.swap(true, Ordering::SeqCst), "two hold the lock");
                 assert!(last.swap(fence.get(), Ordering::SeqCst) < fence.get());

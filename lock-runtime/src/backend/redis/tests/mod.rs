@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::backend::redis::test_server::{Server, started};
 use crate::backend::redis::{BackendSettings, RedisBackend};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Backend, Claim, Notification, OwnerToken, QueueRequest, Released,
+    AcquireRequest, Acquired, AfterRelease, Backend, Claim, Notification, OwnerToken, QueueRequest, Release, Released,
     SubscribeTo, Subscription,
 };
 use crate::fence::Fence;
@@ -30,7 +30,9 @@ const REQUEST: QueueRequest = QueueRequest {
     request_number: 1,
     grant_ttl: LONG,
     position_ttl: LONG,
-    latency: Duration::ZERO,
+    arrival: None,
+    keeps_free_keys: true,
+    only_looks: false,
     fences: 1,
     calls: 1,
 };
@@ -72,7 +74,7 @@ impl Process {
 
     async fn join_queue_with(&self, request: QueueRequest) {
         let reply = self.acquire_with(request).await;
-        assert!(matches!(reply, Acquired::Queued(_)), "{reply:?}");
+        assert!(matches!(reply, Acquired::Refused(_)), "{reply:?}");
     }
 
     async fn join_queue(&self) {
@@ -84,7 +86,7 @@ impl Process {
     }
 
     async fn release_with(&self, after: AfterRelease) -> Released {
-        Backend::release(&self.backend, &self.claim, after, TIMEOUT)
+        Backend::release(&self.backend, &self.claim, Release::new(after), TIMEOUT)
             .await
             .unwrap()
     }
@@ -137,7 +139,7 @@ async fn acquire(backend: &RedisBackend, claim: &Claim, queue: QueueRequest) -> 
 fn fence(acquired: &Acquired) -> Fence {
     match acquired {
         Acquired::Granted { fences, .. } => fences.first,
-        Acquired::Busy(_) | Acquired::Queued(_) => panic!("busy"),
+        other => panic!("{other:?}"),
     }
 }
 

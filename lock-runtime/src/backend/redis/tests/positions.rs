@@ -1,6 +1,7 @@
 //! When wait queue entries expire, and what they leave on the server.
 
 use super::*;
+use crate::backend::Release;
 
 #[tokio::test]
 async fn an_expired_queue_position_is_skipped() {
@@ -18,9 +19,9 @@ async fn an_expired_queue_position_is_skipped() {
     })
     .await;
     next.join_queue().await;
-    let position: String = server.run(&["LINDEX", QUEUE_KEY, "0"]);
-    assert!(position.ends_with(&dead.claim.value.text()), "{position}");
-    let alive_until: u64 = position.split(' ').next().unwrap().parse().unwrap();
+    let (position,): (String,) = server.run(&["ZRANGE", QUEUE_KEY, "0", "0"]);
+    let fields = position.strip_prefix(&dead.claim.value.text()).unwrap();
+    let alive_until: u64 = fields.split_whitespace().next().unwrap().parse().unwrap();
     until("the end of the position", || {
         let (seconds, micros): (u64, u64) = server.run(&["TIME"]);
         seconds * 1_000 + micros / 1_000 > alive_until
@@ -82,10 +83,10 @@ async fn many_dead_waiters_are_skipped_at_once() {
     holder.acquire().await;
     for number in 0..300 {
         let dead = match number % 2 {
-            0 => format!("1 5000 1 nobody 1 dead-{number}"),
+            0 => format!("dead-{number}\n1 5000 1 1 1 nobody"),
             _ => format!("no-place-{number}"),
         };
-        server.run::<()>(&["RPUSH", QUEUE_KEY, &dead]);
+        server.run::<()>(&["ZADD", QUEUE_KEY, "1", &dead]);
     }
     next.join_queue().await;
     holder.release().await;
@@ -213,9 +214,7 @@ async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
 async fn locks_work_without_permissions_for_the_queue() {
     let rules = [
         vec!["~lock:job", "~lock:distributed-lock:fence*", "&*", "+@all"],
-        vec![
-            "~*", "&*", "+@all", "-rpush", "-lset", "-lindex", "-lrange", "-lrem", "-lpop",
-        ],
+        vec!["~*", "&*", "+@all", "-zadd", "-zrange", "-zrem"],
         vec!["~*", "resetchannels", "+@all"],
     ];
     for rules in rules {
@@ -231,22 +230,22 @@ async fn locks_work_without_permissions_for_the_queue() {
         let ask = async |backend: &RedisBackend, claim| acquire(backend, claim, REQUEST).await;
         let first = fence(&ask(&one, &claims[0]).await);
         let busy = ask(&two, &claims[1]).await;
-        assert!(matches!(busy, Acquired::Busy(_) | Acquired::Queued(_)), "{rules:?}");
+        assert!(matches!(busy, Acquired::Refused(_)), "{rules:?}");
         assert_eq!(
-            Backend::release(&one, &claims[0], AfterRelease::Nothing, TIMEOUT)
+            Backend::release(&one, &claims[0], Release::new(AfterRelease::Nothing), TIMEOUT)
                 .await
                 .unwrap(),
             Released::Done
         );
         assert!(fence(&ask(&two, &claims[1]).await) > first, "{rules:?}");
         assert_eq!(
-            Backend::release(&two, &claims[1], AfterRelease::Nothing, TIMEOUT)
+            Backend::release(&two, &claims[1], Release::new(AfterRelease::Nothing), TIMEOUT)
                 .await
                 .unwrap(),
             Released::Done
         );
         assert_eq!(
-            Backend::release(&two, &claims[1], AfterRelease::Nothing, TIMEOUT)
+            Backend::release(&two, &claims[1], Release::new(AfterRelease::Nothing), TIMEOUT)
                 .await
                 .unwrap(),
             Released::Missing

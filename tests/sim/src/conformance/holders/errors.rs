@@ -4,7 +4,7 @@ use super::{
     acquire, acquire_again, acquire_alone, acquire_both, acquire_for, alone, holders, inspect, positions, release,
     release_after, release_alone, renew, shared, subscribe,
 };
-use crate::conformance::Step::Message;
+use crate::conformance::Step::Messages;
 use crate::conformance::{Case, ask};
 
 pub(in crate::conformance) fn errors() -> Vec<Case> {
@@ -31,14 +31,14 @@ pub(in crate::conformance) fn errors() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "out of memory, a lock is reserved for its first waiter, which can share it after a write that needs none",
+            "out of memory, a lock is reserved for its first waiter, which gets it when there is memory again",
             [
                 subscribe(),
                 acquire_alone("x"),
                 acquire(&shared("a")),
                 ask("CONFIG SET maxmemory 1"),
                 release_alone("x"),
-                Message(1),
+                Messages,
                 positions(),
                 ask("GET lock:a"),
                 ask("PTTL waiters"),

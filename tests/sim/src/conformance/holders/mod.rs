@@ -2,40 +2,25 @@
 
 mod errors;
 mod queue;
-mod reserved;
 mod several_locks;
 
 pub(super) use errors::errors;
 pub(super) use queue::queue;
-pub(super) use reserved::reserved;
 pub(super) use several_locks::several_locks;
 
-use super::Step::{Message, UntilGone};
+use super::Step::{Messages, UntilGone};
 use super::{As, Case, Step, ask, eval, on};
 
 const FENCES: &str = "distributed-lock:fences";
-const KEYS: [&str; 4] = ["lock:a", FENCES, "waiters", "holders"];
-const BOTH: [&str; 8] = [
+const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
+const BOTH: [&str; 7] = [
     "lock:a",
-    FENCES,
     "waiters",
     "holders",
     "lock:b",
-    FENCES,
     "waiters:b",
     "holders:b",
-];
-
-/// The same locks, named in the other order.
-const TURNED: [&str; 8] = [
-    "lock:b",
     FENCES,
-    "waiters:b",
-    "holders:b",
-    "lock:a",
-    FENCES,
-    "waiters",
-    "holders",
 ];
 
 /// A claim that wants the lock alone.
@@ -96,30 +81,22 @@ fn request(keys: &[&str], claim: &str, ttl: &str, valid_for: &str, number: &str)
 /// many ms the claim has waited.
 fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     let [ttl, valid_for, number, waited] = numbers;
-    let mut arguments = vec![claim, ttl, "1", waited];
+    let waited = format!("{waited}000");
+    let mut arguments = vec![claim, ttl, "1", &waited, "0"];
     if valid_for != "0" {
-        arguments.extend(["200", valid_for, "a:granted:1", number, "2"]);
-        // A release of one of the locks is published here.
-        arguments.extend(vec!["free"; keys.len() / 4]);
+        arguments.extend(["", "1", "0", valid_for, "0", "0", "2", number, "a:granted:1"]);
     }
-    eval("acquire_shared_or_multi", keys, &arguments)
+    eval("acquire", keys, &arguments)
 }
 
 /// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.
 fn acquire_alone(token: &str) -> Step {
-    let arguments = [
-        &alone(token),
-        "8000",
-        "1",
-        "0",
-        "4000",
-        "9000",
-        "a:granted:1",
-        "1",
-        "2",
-        "1",
-    ];
-    eval("acquire_or_wait", &KEYS, &arguments)
+    let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
+    eval(
+        "acquire",
+        &KEYS,
+        &[&[&*alone(token), "8000", "1", "0", "0"], &position[..]].concat(),
+    )
 }
 
 fn release(claim: &str) -> Step {
@@ -128,11 +105,11 @@ fn release(claim: &str) -> Step {
 
 /// The claim stays among the holders for so many ms.
 fn release_after(claim: &str, remaining: &str) -> Step {
-    eval("release_holder", &KEYS, &[claim, remaining, "free"])
+    eval("release", &KEYS, &[claim, remaining, "free"])
 }
 
 fn release_alone(token: &str) -> Step {
-    eval("release", &KEYS[..3], &[&alone(token), "0", "free"])
+    eval("release", &KEYS, &[&alone(token), "0", "free"])
 }
 
 fn renew(claims: &[&str], ttls: &[&str]) -> Step {
@@ -151,7 +128,7 @@ fn holders() -> Step {
 
 /// The queue, without the times until which its positions are valid.
 fn positions() -> Step {
-    ask("LRANGE waiters 0 -1").compared(As::WithoutTimes)
+    ask("ZRANGE waiters 0 -1").compared(As::WithoutTimes)
 }
 
 fn subscribe() -> Step {
@@ -246,17 +223,17 @@ pub(super) fn releases() -> Vec<Case> {
                 acquire_for(&shared("b"), "3000"),
                 acquire_for(&shared("c"), "5000"),
                 release(&shared("a")),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
                 ask("PTTL holders"),
                 ask("GET lock:a"),
                 inspect(),
                 release(&shared("a")),
                 release(&shared("c")),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
                 release(&shared("b")),
-                Message(1),
+                Messages,
                 ask("EXISTS lock:a holders"),
                 release(&shared("b")),
             ],
@@ -268,44 +245,20 @@ pub(super) fn releases() -> Vec<Case> {
                 acquire(&permits("a", 2)),
                 acquire_for(&permits("b", 2), "1000"),
                 release_after(&permits("a", 2), "3000"),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
                 holders(),
                 // A permit is free when `b` ends.
                 try_acquire(&permits("c", 2)),
                 release_after(&permits("a", 2), "5000"),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
                 ask("PTTL holders"),
                 release(&permits("a", 2)),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
                 release_after(&permits("b", 2), "2000"),
-                Message(1),
-                ask("PTTL lock:a"),
-            ],
-        ),
-        Case::new(
-            "the first waiter is notified if a release lets the lock end earlier",
-            [
-                subscribe(),
-                acquire(&shared("a")),
-                acquire_for(&shared("b"), "5000"),
-                acquire_for(&shared("c"), "4000"),
-                acquire_alone("x"),
-                release(&shared("a")),
-                Message(1),
-                Message(1),
-                ask("PTTL lock:a"),
-                release(&shared("c")),
-                Message(1),
-                ask("PTTL lock:a"),
-                release_after(&shared("b"), "3000"),
-                Message(1),
-                Message(1),
-                ask("PTTL lock:a"),
-                release_after(&shared("b"), "9000"),
-                Message(1),
+                Messages,
                 ask("PTTL lock:a"),
             ],
         ),

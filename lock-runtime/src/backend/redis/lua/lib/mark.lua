@@ -8,3 +8,23 @@ local function is_held_by(held, value)
   return held == value or held == value .. MARK
 end
 
+-- Returns the owner token, which is the first word of a claim's value. The rest of the value can
+-- change between the requests of one claim.
+local function token_of(value)
+  return string.match(value, '^%S*')
+end
+
+-- Appends MARK to the lock's value (`held`), if its holder is an exclusive claim of this library.
+local function mark(name, held)
+  if not held or not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
+    return
+  end
+  if redis.pcall('SET', name, held .. MARK, 'KEEPTTL').err then
+    -- Redis 5 has no KEEPTTL. Add 1 ms, because PTTL rounds down.
+    local left = redis.call('PTTL', name)
+    if left >= 0 then
+      redis.pcall('SET', name, held .. MARK, 'PX', left + 1)
+    end
+  end
+end
+

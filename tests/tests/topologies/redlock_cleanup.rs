@@ -1,87 +1,17 @@
-//! `redlock://` over connections on the callers' runtimes: slow servers and cancelled calls.
+//! `redlock://` leaves no key behind after slow servers, broken connections and cancelled calls.
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
-use lock_tests::{RedisServer, RedlockGroup, eventually, eventually_blocking, spawn, within};
+use lock_tests::{RedlockGroup, eventually, eventually_blocking, spawn, within};
 use tokio::runtime::Builder;
 
-use crate::support::{LATE, LONG, SOON, conflicts, manager, until_no_lock_is_left};
-
-/// A manager whose calls on this runtime go over runtime connections to all members.
-pub(crate) async fn with_runtime_connections(group: &RedlockGroup) -> LockManager {
-    let manager = manager(&group.url(), "one").await;
-    eventually("calls go over runtime connections", LATE, async || {
-        manager.lock("warm-up").run(async {}).await.unwrap();
-        group.members.iter().all(|member| asked_over(member) > 1)
-    })
-    .await;
-    manager
-}
-
-/// On how many connections the last command was one of our scripts.
-fn asked_over(member: &RedisServer) -> usize {
-    let clients = member.cli(&["CLIENT", "LIST"]);
-    clients.lines().filter(|client| client.contains("cmd=eval")).count()
-}
+use crate::redlock_fan_out::connect;
+use crate::support::{LATE, LONG, SOON, until_no_lock_is_left};
 
 #[tokio::test]
-async fn a_lock_acquired_over_runtime_connections_is_on_every_member() {
-    let group = RedlockGroup::start(5);
-    let manager = with_runtime_connections(&group).await;
-    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    eventually("every member has it", LATE, async || {
-        group.with_key("lock:job").len() == 5
-    })
-    .await;
-    conflicts(&manager, "job").await;
-    let fence = guard.fence();
-    guard.release().await.unwrap();
-    until_no_lock_is_left(&group.members).await;
-    let next = manager.lock("job").acquire().await.unwrap();
-    assert!(next.fence() > fence);
-}
-
-#[tokio::test]
-async fn a_conflict_over_runtime_connections_leaves_the_holder_its_lock() {
-    let group = RedlockGroup::start(3);
-    let one = with_runtime_connections(&group).await;
-    let two = with_runtime_connections(&group).await;
-    let guard = two.lock("job").ttl(LONG).acquire().await.unwrap();
-    for _ in 0..20 {
-        conflicts(&one, "job").await;
-    }
-    guard.lease().ensure_held().unwrap();
-    guard.release().await.unwrap();
-    one.shutdown(LATE).await;
-    two.shutdown(LATE).await;
-    until_no_lock_is_left(&group.members).await;
-}
-
-#[tokio::test]
-async fn a_member_that_hangs_does_not_delay_calls_over_runtime_connections_and_has_no_key_in_the_end() {
-    let group = RedlockGroup::start(5);
-    let manager = with_runtime_connections(&group).await;
-    group.members[1].pause();
-    for number in 0..100 {
-        let guard = within(
-            SOON,
-            "acquire",
-            manager.lock(format!("job:{number}")).ttl(LONG).acquire(),
-        )
-        .await;
-        within(SOON, "release", guard.unwrap().release()).await.unwrap();
-    }
-    group.members[1].resume();
-    until_no_lock_is_left(&group.members).await;
-    manager.shutdown(LATE).await;
-    until_no_lock_is_left(&group.members).await;
-}
-
-#[tokio::test]
-async fn calls_use_the_other_runtime_connections_while_a_member_is_out_of_reach() {
+async fn calls_use_the_other_members_while_a_member_is_out_of_reach() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     group.proxy(1).refuse(true);
     group.proxy(1).cut();
     for number in 0..100 {
@@ -107,9 +37,9 @@ async fn calls_use_the_other_runtime_connections_while_a_member_is_out_of_reach(
 }
 
 #[tokio::test]
-async fn a_release_over_a_runtime_connection_follows_its_acquire_on_every_member() {
+async fn a_release_follows_its_acquire_on_every_member() {
     let group = RedlockGroup::behind_proxies(5);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     for member in [1, 3] {
         group.proxy(member).delay(Duration::from_millis(30));
     }
@@ -133,9 +63,9 @@ async fn a_release_over_a_runtime_connection_follows_its_acquire_on_every_member
 }
 
 #[tokio::test]
-async fn a_request_over_a_runtime_connection_that_arrives_after_the_release_leaves_no_key() {
+async fn a_request_that_arrives_after_the_release_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     group.proxy(1).freeze();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let sent = async || group.proxy(1).requests_with("lock:job") > 0;
@@ -148,9 +78,9 @@ async fn a_request_over_a_runtime_connection_that_arrives_after_the_release_leav
 }
 
 #[tokio::test]
-async fn a_runtime_connection_that_breaks_between_acquire_and_release_leaves_no_key() {
+async fn a_connection_that_breaks_between_acquire_and_release_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     // The request arrives, and its answer never does.
     group.proxy(1).lose_reply_to("lock:job");
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -162,9 +92,9 @@ async fn a_runtime_connection_that_breaks_between_acquire_and_release_leaves_no_
 }
 
 #[tokio::test]
-async fn a_majority_that_hangs_grants_no_lock_over_runtime_connections_and_keeps_no_key() {
+async fn a_majority_that_hangs_grants_no_lock_and_keeps_no_key() {
     let group = RedlockGroup::start(3);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     for member in [0, 2] {
         group.members[member].pause();
     }
@@ -187,9 +117,9 @@ async fn a_majority_that_hangs_grants_no_lock_over_runtime_connections_and_keeps
 }
 
 #[tokio::test]
-async fn an_acquire_over_runtime_connections_that_is_dropped_halfway_leaves_no_keys() {
+async fn an_acquire_that_is_dropped_halfway_leaves_no_keys() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = with_runtime_connections(&group).await;
+    let manager = connect(&group).await;
     group.proxy(1).freeze();
     group.proxy(2).freeze();
     let acquiring = spawn(manager.lock("job").ttl(LONG).acquire());
@@ -214,7 +144,7 @@ fn a_runtime_that_ends_while_members_are_late_leaves_no_key() {
             .enable_all()
             .build()
             .unwrap();
-        let manager = runtime.block_on(with_runtime_connections(&group));
+        let manager = runtime.block_on(connect(&group));
         for member in [1, 3] {
             group.proxy(member).freeze();
         }

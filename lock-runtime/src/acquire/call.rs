@@ -1,0 +1,574 @@
+//! One call on its way to a lease: the steps of the loop in [`Acquirer::acquire`].
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::Acquirer;
+use super::hand_off::{HAND_OFF_PERIOD, MAX_FENCES};
+use super::multi_key::ContendedKeys;
+use super::request::{Grant, Request, Timing};
+use super::wait_queues::{CallId, LastReply, Queues, Waiter, queue_name};
+use crate::backend::{
+    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, QueueRequest, REPLY_TIMEOUT,
+    Refusal, SubscribeTo, Subscription,
+};
+use crate::background::backoff::JitteredBackoff;
+use crate::background::clock::BootInstant;
+use crate::context::outage_log::FailingAcquire;
+use crate::error::LockError;
+use crate::holder::{StoredLock, whole_millis};
+use crate::key::Keys;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::release;
+use crate::options::{LockMode, ResolvedOptions};
+use crate::telemetry::Telemetry;
+
+/// How long a call waits for a reply after its time is over. It must return within 1 s of that.
+const REPLY_GRACE: Duration = Duration::from_millis(700);
+/// How long a call that does not wait retries failed requests. It must return within 5 s.
+const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
+const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+/// The longest time between the requests of a waiter that has a position on the server.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the server keeps a position, or a lock that a release grants, for a waiter that it does
+/// not hear from. That waiter may have died.
+const POSITION_TTL: Duration = Duration::from_millis(1_500);
+/// A waiter that times out reports its queue's last refusal, if that is no older than this.
+const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
+/// A cached result of up to this many bytes comes with each reply. A larger one is fetched once.
+const SMALL_RESULT_LEN: usize = 4_096;
+
+pub(super) enum Reply {
+    Granted(Box<Grant>),
+    Cached(Arc<str>),
+    Refused(Refusal, Timing),
+    Failed(BackendError, Timing),
+}
+
+/// Dropping a call removes it from its queue, and releases its claim.
+pub(super) struct Call<'a> {
+    acquirer: &'a Arc<Acquirer>,
+    keys: &'a Keys,
+    options: &'a ResolvedOptions,
+    telemetry: Telemetry,
+    id: CallId,
+    changed: Arc<Notify>,
+    cancelled: CancellationToken,
+    started: BootInstant,
+    /// When the call stops waiting for a holder.
+    deadline: BootInstant,
+    /// When the call sends its next request, unless it waits behind another call.
+    next_request: BootInstant,
+    polls: JitteredBackoff,
+    /// `Some` if the last request was that of a first waiter.
+    position: Option<Box<Position>>,
+    contended: ContendedKeys,
+    /// The releases of the call's keys that were under way when it began.
+    earlier_releases: Vec<CancellationToken>,
+    /// When the first of the requests that have failed in a row was sent.
+    failing_since: Option<BootInstant>,
+    failures: JitteredBackoff,
+    outage: FailingAcquire,
+    was_refused: bool,
+}
+
+/// The last request of a first waiter, and the messages that follow it.
+struct Position {
+    claim: Claim,
+    request: QueueRequest,
+    sent: BootInstant,
+    subscription: Box<dyn Subscription>,
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn begin(
+        acquirer: &'a Arc<Acquirer>,
+        keys: &'a Keys,
+        options: &'a ResolvedOptions,
+    ) -> Result<Self, LockError> {
+        let started = acquirer.clock().now();
+        let mut call = Self {
+            acquirer,
+            keys,
+            options,
+            telemetry: Telemetry::capture(acquirer.context().redact_keys),
+            id: 0,
+            changed: Arc::default(),
+            cancelled: CancellationToken::new(),
+            started,
+            deadline: started.plus(options.wait.holder.unwrap_or_default()),
+            next_request: started,
+            polls: JitteredBackoff::new(options.backoff.0, options.backoff.1),
+            position: None,
+            contended: ContendedKeys::default(),
+            earlier_releases: Vec::new(),
+            failing_since: None,
+            failures: JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
+            outage: FailingAcquire::default(),
+            was_refused: false,
+        };
+        call.arrive(started)?;
+        Ok(call)
+    }
+
+    /// Makes the call the youngest of all, with a new claim.
+    fn arrive(&mut self, now: BootInstant) -> Result<(), LockError> {
+        let context = self.acquirer.context();
+        let waiter = Box::new(Waiter {
+            claim: context.new_claim(self.keys.clone(), self.options),
+            options: *self.options,
+            arrived: now,
+            queue: None,
+            is_stored: false,
+            is_requesting: false,
+            is_woken: false,
+            handed_off: None,
+            changed: Arc::clone(&self.changed),
+            _guards: (self.cancelled.clone().drop_guard(), context.tasks.token()),
+        });
+        self.earlier_releases = self.acquirer.active_leases.releases.of(self.keys);
+        self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));
+        // Check this after the insert, so that a shutdown that begins now cannot miss the call.
+        if context.is_closed_to(self.options.caller) {
+            return Err(self.shut_down());
+        }
+        Ok(())
+    }
+
+    /// Waits until the call should send a request. Returns a grant if it gets the lock without one,
+    /// by a hand-off or by a message.
+    pub(super) async fn wait_until_due(&mut self) -> Result<Option<Box<Grant>>, LockError> {
+        loop {
+            let (now, id) = (self.now(), self.id);
+            let (handed_off, is_woken, polls, last_reply) = self.with(|queues| {
+                let last_reply = queues.queue_of(id).map(|queue| queue.last_reply.clone());
+                let is_first = queues.is_first(id);
+                let waiter = queues.waiters.get_mut(&id)?;
+                let polls = is_first || last_reply.is_none() || waiter.is_stored;
+                Some((waiter.handed_off.take(), waiter.is_woken, polls, last_reply))
+            })?;
+            if handed_off.is_some() {
+                return Ok(handed_off);
+            }
+            let mut due = self.next_request;
+            match &last_reply {
+                // The call's own record leaves out the time for which it was not polled.
+                Some(LastReply::Failing { since }) => {
+                    self.failing_since = Some(self.failing_since.unwrap_or(self.started).max(*since));
+                }
+                Some(LastReply::Granted { quiet_until }) => (due, self.failing_since) = (due.max(*quiet_until), None),
+                Some(_) => self.failing_since = None,
+                None => {}
+            }
+            if !polls {
+                // A sleeping waiter is not told of an outage, so it looks for one now and then.
+                (due, self.outage) = (self.backend_deadline(now), FailingAcquire::default());
+            }
+            if is_woken || (polls && now >= due) {
+                return Ok(None);
+            }
+            if let Some(last_reply) = last_reply {
+                if now >= self.deadline {
+                    return self.recent_conflict(last_reply).map_or(Ok(None), Err);
+                }
+                due = due.min(self.deadline);
+            }
+            if now >= due {
+                return Ok(None);
+            }
+            if let Some(notification) = self.sleep_until(due).await {
+                return Ok(self.read_notification(notification));
+            }
+        }
+    }
+
+    /// Sleeps until `due`, until the call's state changes, or until a notification arrives.
+    async fn sleep_until(&mut self, due: BootInstant) -> Option<Notification> {
+        let notified = async {
+            match &mut self.position {
+                Some(position) => position.subscription.notified().await,
+                None => pending().await,
+            }
+        };
+        // Both branches are cancel safe.
+        let event = async {
+            tokio::select! {
+                biased;
+                notification = notified => Some(notification),
+                () = self.changed.notified() => None,
+            }
+        };
+        self.acquirer.background().timeout_at(due, event).await.ok()?
+    }
+
+    /// Returns the grant in `notification` if it is usable. Otherwise the call sends a request.
+    fn read_notification(&mut self, notification: Notification) -> Option<Box<Grant>> {
+        if self.options.mode == LockMode::Shared {
+            self.acquirer.queues.with(|queues| queues.wake_if(self.id, |_| true));
+        }
+        let (Notification::Granted { fence, request_number }, Some(position)) = (notification, &self.position) else {
+            return None;
+        };
+        let (sent, replied, request) = (position.sent, self.now(), position.request);
+        // The grant came after the request with that number, and its first renewal needs time.
+        (request_number == request.request_number && replied < sent.plus(request.grant_ttl / 2)).then(|| {
+            let fences = Fences {
+                first: fence,
+                count: request.fences,
+            };
+            let (claim, timing) = (position.claim.clone(), Timing { sent, replied });
+            Box::new(Grant::new(
+                claim,
+                fences,
+                request.grant_ttl,
+                timing,
+                &self.options.lease,
+            ))
+        })
+    }
+
+    fn recent_conflict(&self, last_reply: LastReply) -> Option<LockError> {
+        let LastReply::Refused(holder, timing) = last_reply else {
+            return None;
+        };
+        let age = self.now().since(timing.replied);
+        let holder = StoredLock {
+            remaining: holder.remaining.map(|left| left.saturating_sub(age)),
+            key_index: self.queue_key()?,
+            ..holder
+        };
+        (timing.sent >= self.started && age <= MAX_REFUSAL_AGE).then(|| self.conflict(Some(holder)))
+    }
+
+    /// Sends a request. That of a first waiter also asks for a position, unless the lock is
+    /// probably free.
+    pub(super) async fn request(&mut self) -> Result<Reply, LockError> {
+        let (acquirer, id, sent) = (self.acquirer, self.id, self.now());
+        self.earlier_releases.retain(|release| !release.is_cancelled());
+        let state = self.with(|queues| {
+            let is_first = queues.is_first(id);
+            let queue = queues
+                .queue_of(id)
+                .filter(|queue| !matches!(queue.last_reply, LastReply::None));
+            let calls = queue.map(|queue| queue.calls.len() as u64);
+            let waiter = queues.waiters.get_mut(&id)?;
+            if let Some(grant) = waiter.handed_off.take() {
+                return Some(Err(grant));
+            }
+            waiter.is_requesting = true;
+            waiter.claim.is_contended |= calls.is_some();
+            waiter.claim.value.stamp();
+            let waited = calls.map_or(Duration::ZERO, |_| sent.since(waiter.arrived));
+            let calls = (is_first || waiter.is_stored).then_some(calls).flatten();
+            Some(Ok((waiter.claim.clone(), waited, calls, waiter.is_woken)))
+        })?;
+        let (claim, waited, calls, was_woken) = match state {
+            Ok(state) => state,
+            Err(handed_off) => return Ok(Reply::Granted(handed_off)),
+        };
+        self.position = calls.map(|calls| self.next_position(&claim, calls, sent));
+        let request = Request {
+            call: id,
+            claim: claim.clone(),
+            acquire: AcquireRequest {
+                ttl: self.options.lease.ttl,
+                waited,
+                max_wait: self.options.wait.holder.unwrap_or_default(),
+                max_result_len: self.options.accepts_result.then_some(SMALL_RESULT_LEN),
+                queue: self.position.as_ref().map(|position| position.request),
+            },
+            contended: self.contended.keys.clone(),
+            timeout: self.reply_timeout(sent),
+            cancelled: self.cancelled.clone(),
+        };
+        let reply = acquirer.send(request).await;
+        self.with(|queues| {
+            let waiter = queues.waiters.get_mut(&id)?;
+            waiter.is_woken &= !was_woken;
+            Some(())
+        })?;
+        let (reply, replied) = reply.ok_or_else(|| self.interrupted())?;
+        let timing = Timing { sent, replied };
+        acquirer.record_reply(&reply, timing);
+        self.outage
+            .record(acquirer.context(), self.keys.first(), &reply, sent, replied);
+        Ok(match reply {
+            Ok(Acquired::Granted { fences, free_permits }) => {
+                let mut grant = Grant::new(claim, fences, self.options.lease.ttl, timing, &self.options.lease);
+                grant.room = match self.options.mode {
+                    LockMode::Shared => usize::MAX,
+                    LockMode::Exclusive | LockMode::Permits(_) => free_permits as usize,
+                };
+                Reply::Granted(Box::new(grant))
+            }
+            Ok(Acquired::Cached(record)) => {
+                let wants_it = |waiter: &Waiter| waiter.options.accepts_result;
+                acquirer.queues.with(|queues| queues.wake_if(id, wants_it));
+                Reply::Cached(record.ok_or_else(|| self.interrupted())?)
+            }
+            Ok(Acquired::Refused(refusal)) => Reply::Refused(refusal, timing),
+            Err(failure) => Reply::Failed(failure, timing),
+        })
+    }
+
+    /// Builds the request of a first waiter whose queue has this many `calls`.
+    fn next_position(&mut self, claim: &Claim, calls: u64, now: BootInstant) -> Box<Position> {
+        let (context, lease) = (self.acquirer.context(), &self.options.lease);
+        // In whole seconds, because PostgreSQL writes a waiter's row only if something has changed.
+        let position_ttl = POSITION_TTL + Duration::from_secs((self.latency() * 2).as_secs());
+        // A call with `once` must get its lock from a request that has found no result.
+        let is_plain = claim.is_plain() && !self.options.accepts_result;
+        let request = QueueRequest {
+            request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
+            fences: if is_plain && context.hand_off {
+                calls.min(MAX_FENCES)
+            } else {
+                1
+            },
+            calls,
+            grant_ttl: lease.ttl.min(position_ttl) * u32::from(is_plain && lease.renew_every.is_some()),
+            position_ttl,
+            arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
+            keeps_free_keys: self.contended.keeps_free_keys(now),
+            only_looks: false,
+        };
+        let key = self.queue_key().and_then(|index| self.keys.all().get(index));
+        let to = match key.filter(|_| !context.capabilities.has_wait_queues) {
+            Some(key) => SubscribeTo::Release(key.name()),
+            None => SubscribeTo::Grant(claim),
+        };
+        Box::new(Position {
+            // Subscribe before the request, so that the call misses no later release.
+            subscription: context.backend.subscribe(to),
+            claim: claim.clone(),
+            request,
+            sent: now,
+        })
+    }
+
+    /// Returns how long to wait for a reply. A long wait is split into requests that get longer, so
+    /// that an outage is logged and a very slow server is still heard.
+    fn reply_timeout(&self, now: BootInstant) -> Duration {
+        let failing_for = self.failing_since.map_or(Duration::ZERO, |since| now.since(since));
+        (self.backend_deadline(now).since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
+    }
+
+    /// Returns when the call gives up if no request succeeds from `now` on.
+    fn backend_deadline(&self, now: BootInstant) -> BootInstant {
+        let wait = self.options.wait;
+        let deadline = self
+            .failing_since
+            .unwrap_or(now)
+            .plus(wait.backend.unwrap_or(RETRY_PERIOD));
+        wait.holder.map_or(deadline, |_| deadline.min(self.deadline))
+    }
+
+    /// Turns a grant into a lease. Returns `None` if too little of it is left, so that the call
+    /// must ask again.
+    pub(super) fn start_lease(&mut self, Grant { mut lease, room }: Grant) -> Result<Option<LeaseHandle>, LockError> {
+        let (now, id, granted_at) = (self.now(), self.id, lease.granted_at);
+        if lease.deadline.since(now) <= lease.deadline.since(granted_at) / 2 {
+            // At its old position, a caller that is always late would starve the others.
+            self.leave();
+            (self.cancelled, self.position, self.contended) = Default::default();
+            self.arrive(now)?;
+            let timing = Timing {
+                sent: granted_at,
+                replied: granted_at,
+            };
+            return self.back_off(self.late_grant(), timing).map(|()| None);
+        }
+        // While the next waiter is quiet, a hand-off leaves no position behind, and no poll is in
+        // flight when the lock is released.
+        let quiet_until = match (&lease.hand_offs, self.options.mode) {
+            (Some(budget), _) => budget.until,
+            (None, LockMode::Exclusive) => granted_at.plus(HAND_OFF_PERIOD),
+            (None, _) => granted_at,
+        };
+        let _makes_a_shutdown_wait = self.with(|queues| {
+            queues.record(id, LastReply::Granted { quiet_until }, room);
+            queues.remove(id)
+        })?;
+        (lease.granted_at, lease.next_renewal) = (now, lease.next_renewal.max(now));
+        let leases = &self.acquirer.active_leases;
+        let handle = LeaseHandle::start(leases, lease, self.options, &self.telemetry, self.started);
+        handle.map(Some).ok_or_else(|| self.shut_down())
+    }
+
+    /// Joins the queue of a key that has refused the call, or returns the conflict.
+    pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
+        let (id, queue_key, latency) = (self.id, self.queue_key(), timing.replied.since(timing.sent));
+        (self.failing_since, self.was_refused) = (None, true);
+        self.contended.record(&refusal, latency, timing.replied);
+        let stays = refusal
+            .holders
+            .iter()
+            .find(|holder| Some(holder.key_index) == queue_key);
+        let holder = stays.or(refusal.holders.first()).cloned();
+        let holder = holder.unwrap_or_else(|| StoredLock::unknown(None));
+        let key = self.keys.all().get(holder.key_index).unwrap_or(self.keys.first());
+        let context = self.acquirer.context();
+        context.report_refusal(timing.replied, key, &holder, self.options, &self.telemetry);
+        let name = self.options.wait.holder.map(|_| queue_name(key, self.options.mode));
+        let is_first = self.with(|queues| {
+            queues.move_to(id, name);
+            queues.record(id, LastReply::Refused(holder.clone(), timing), 0);
+            Some(queues.is_first(id))
+        })?;
+        let has_position = is_first && self.position.is_some() && context.capabilities.has_wait_queues;
+        self.end_request(has_position)?;
+        if !is_first {
+            self.position = None;
+        }
+        self.next_request = timing.replied;
+        if timing.replied >= self.deadline {
+            // A lock that this manager had already given up is no conflict.
+            let releases = std::mem::take(&mut self.earlier_releases);
+            if releases.is_empty() {
+                return Err(self.conflict(Some(holder)));
+            }
+            let limit = self.now().plus(REPLY_GRACE.max(latency * 2));
+            for release in releases {
+                let _ended_or_slow = self.acquirer.background().timeout_at(limit, release.cancelled()).await;
+            }
+        } else if self.position.is_some() && Some(holder.key_index) == queue_key {
+            let delay = self.poll_delay(&holder, latency, has_position);
+            self.next_request = timing.replied.plus(delay).min(self.contended.keeps_until());
+        }
+        Ok(())
+    }
+
+    fn poll_delay(&mut self, holder: &StoredLock, latency: Duration, has_position: bool) -> Duration {
+        let mut delay = self.polls.next();
+        if has_position {
+            // The server notifies this waiter, which cannot react while a poll is in flight.
+            delay = delay
+                .max(self.options.backoff.1.min(latency * 4))
+                .min(MAX_POLL_INTERVAL);
+        }
+        // Servers round the remaining ttl down. Only a refusal logs the warning about a tie.
+        let expiry = holder.remaining.map(|left| left + Duration::from_millis(1));
+        let warning = holder.tie.as_ref().and_then(|tie| tie.grace_left());
+        expiry.into_iter().chain(warning).fold(delay, Duration::min)
+    }
+
+    /// Schedules the next request after a failure, or returns the error.
+    pub(super) fn retry_or_give_up(&mut self, failure: BackendError, timing: Timing) -> Result<(), LockError> {
+        let (id, since) = (self.id, self.failing_since.unwrap_or(timing.sent));
+        // A split vote is no outage. A final error lets every waiter find its own.
+        let is_split = failure.kind == BackendErrorKind::Split;
+        let room = if failure.kind.is_final() { usize::MAX } else { 0 };
+        self.with(|queues| {
+            if !is_split {
+                queues.record(id, LastReply::Failing { since }, room);
+            }
+            // The failure may concern another key than that of the queue.
+            if self.keys.are_several() {
+                queues.move_to(id, None);
+            }
+            Some(())
+        })?;
+        self.position = None;
+        self.end_request(false)?;
+        // Unless the lock was held during the wait, all competitors could report a conflict.
+        if is_split && self.was_refused && timing.replied >= self.deadline {
+            return Err(self.conflict(None));
+        }
+        self.back_off(failure, timing)
+    }
+
+    fn back_off(&mut self, failure: BackendError, timing: Timing) -> Result<(), LockError> {
+        let since = *self.failing_since.get_or_insert(timing.sent);
+        let give_up_at = self.backend_deadline(timing.sent);
+        // These failures take long, so only a call that waits for the backend tries again.
+        let is_slow = matches!(
+            failure.kind,
+            BackendErrorKind::Unconfirmed | BackendErrorKind::Overloaded
+        );
+        if failure.kind.is_final() || timing.replied >= give_up_at || (is_slow && self.options.wait.backend.is_none()) {
+            return Err(failure.into_lock_error(self.keys.first()));
+        }
+        self.next_request = timing.replied.plus(self.failures.next()).min(give_up_at);
+        // The time until this call was polled is no part of the outage.
+        self.failing_since = Some(since.plus(self.now().since(timing.replied)));
+        Ok(())
+    }
+
+    /// Ends a request that was not granted. Unless the call keeps its position, it gets a new
+    /// claim: the release of the old one may arrive late, and must not end a later lease.
+    fn end_request(&mut self, keeps_position: bool) -> Result<(), LockError> {
+        let acquirer = self.acquirer;
+        let new = (!keeps_position).then(|| acquirer.context().new_claim(self.keys.clone(), self.options));
+        let stored = self.with(|queues| {
+            let waiter = queues.waiters.get_mut(&self.id)?;
+            waiter.is_requesting = false;
+            let old = new.map(|new| std::mem::replace(&mut waiter.claim, new));
+            Some(old.filter(|_| std::mem::take(&mut waiter.is_stored)))
+        })?;
+        if let Some(claim) = stored {
+            release::give_up(&acquirer.active_leases, claim, self.options.lease.ttl);
+        }
+        Ok(())
+    }
+
+    fn leave(&self) {
+        if let Some(waiter) = self.acquirer.queues.with(|queues| queues.remove(self.id)) {
+            self.acquirer.give_up(&waiter);
+        }
+    }
+
+    /// Like `WaitQueues::with`. `change` returns `None` if a shutdown has removed the call.
+    fn with<T>(&self, change: impl FnOnce(&mut Queues) -> Option<T>) -> Result<T, LockError> {
+        self.acquirer.queues.with(change).ok_or_else(|| self.shut_down())
+    }
+
+    /// Returns the index of the key in whose queue the call waits.
+    fn queue_key(&self) -> Option<usize> {
+        let (name, _) = self
+            .acquirer
+            .queues
+            .with(|queues| queues.waiters.get(&self.id)?.queue.clone())?;
+        self.keys.all().iter().position(|key| key.name() == &*name)
+    }
+
+    fn now(&self) -> BootInstant {
+        self.acquirer.clock().now()
+    }
+
+    fn latency(&self) -> Duration {
+        self.acquirer.background().latency.get()
+    }
+
+    fn conflict(&self, holder: Option<StoredLock>) -> LockError {
+        // A call that does not wait has only spent a round trip, which is not reported as a wait.
+        let waited = self.options.wait.holder.map(|_| self.now().since(self.started));
+        LockError::held_by(self.keys, waited.unwrap_or_default(), holder)
+    }
+
+    fn shut_down(&self) -> LockError {
+        let key = Some(self.keys.first().clone());
+        LockError::ShutDown { key }
+    }
+
+    fn interrupted(&self) -> LockError {
+        let reason = "the request was interrupted, because the lock manager's background task panicked or its runtime shut down; look for an earlier panic message";
+        LockError::backend(Some(self.keys.first().clone()), reason, None)
+    }
+
+    fn late_grant(&self) -> BackendError {
+        let ttl = whole_millis(self.options.lease.ttl);
+        BackendError::unknown(format!(
+            "the lease of {ttl:?} had already expired, or nearly, when the call got it; use a longer ttl, or check for a slow connection or a blocked thread"
+        ))
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}

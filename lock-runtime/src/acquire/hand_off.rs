@@ -1,0 +1,105 @@
+//! What the end of a lease does for the waiters of this process.
+//!
+//! If it can, it *hands off* the lease: the next waiter gets the claim, the deadline and the next
+//! fencing token, and the server does not notice. Otherwise the release wakes the waiters.
+
+use std::time::Duration;
+
+use super::request::Grant;
+use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter, queue_name};
+use crate::backend::{Claim, Successor};
+use crate::background::clock::BootInstant;
+use crate::fence::Fence;
+use crate::lease::active_leases::Waiters;
+use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
+use crate::options::LockMode;
+
+/// The most fencing tokens that one grant reserves: one for its lease, and one for each hand-off.
+pub(super) const MAX_FENCES: u64 = 64;
+/// How long after its grant a lock may be handed off. The limit gives other processes their turn.
+pub(super) const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
+/// A lease is handed off only if it is valid for this long, or for a quarter of its ttl.
+const MIN_REMAINING: Duration = Duration::from_millis(500);
+
+impl Waiters for WaitQueues {
+    fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool {
+        let now = lease.clock.now();
+        let (deadline, renewal) = lease.schedule_after_hand_off(now);
+        let (ttl, remaining) = (lease.options.ttl, deadline.since(now));
+        if budget.left == 0 || now >= budget.until || remaining < MIN_REMAINING.min(ttl / 4) {
+            return false;
+        }
+        self.with(|queues| {
+            let Some((id, next)) = queues.idle_first(&queue_name(lease.key(), LockMode::Exclusive)) else {
+                return false;
+            };
+            let options = next.options.lease;
+            // A renewal with a shorter ttl would end the lock before the deadline that the waiter
+            // inherits. Operators read `long_hold` from the lock's value, which does not change.
+            let suits = next.claim.is_plain()
+                && !next.options.accepts_result
+                && next.arrived <= budget.requested_at
+                && (options.ttl, &next.claim.value.long_hold) == (ttl, &lease.claim.value.long_hold)
+                && options.renew_every.is_some();
+            if !suits {
+                return false;
+            }
+            let lease = NewLease {
+                claim: lease.claim.clone(),
+                fence: Fence::from(lease.fence.get() + 1),
+                deadline,
+                next_renewal: next_renewal(now, &options).min(renewal).min(now.plus(remaining / 4)),
+                granted_at: now,
+                hand_offs: Some(Box::new(HandOffBudget {
+                    left: budget.left - 1,
+                    ..*budget
+                })),
+            };
+            (next.claim, next.is_stored) = (lease.claim.clone(), true);
+            next.handed_off = Some(Box::new(Grant { lease, room: 0 }));
+            queues.notify(id);
+            true
+        })
+    }
+
+    fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor> {
+        let exclusive = queue_name(released.key(), LockMode::Exclusive);
+        self.with(|queues| {
+            // Other queues have a request due, or must not skip their backoff after a failure.
+            let is_waiting =
+                |queue: &&Queue| matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..));
+            let mut woken = Vec::new();
+            let of_key = queues
+                .by_name
+                .range(&exclusive..)
+                .take_while(|((name, _), _)| *name == exclusive.0);
+            for ((_, mode), queue) in of_key.filter(|(_, queue)| is_waiting(queue)) {
+                let calls = queue.calls.iter().copied();
+                let is_asleep = |id: &CallId| queues.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
+                match (released.value.mode, mode) {
+                    (LockMode::Shared, LockMode::Shared) => {}
+                    (LockMode::Permits(_), LockMode::Permits(_)) => woken.extend(calls.filter(is_asleep).take(1)),
+                    _ => woken.extend(calls.take(mode.capacity())),
+                }
+            }
+            queues.wake(woken);
+            let calls = queues.by_name.get(&exclusive).filter(is_waiting)?.calls.len() as u64;
+            let (_, next) = queues.idle_first(&exclusive)?;
+            next.is_stored = self.has_positions;
+            next.is_stored.then(|| Successor {
+                value: next.claim.value.clone(),
+                waited: now.since(next.arrived),
+                calls,
+            })
+        })
+    }
+}
+
+impl Queues {
+    /// Returns the first waiter of a queue, unless the server knows its claim or soon may.
+    fn idle_first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
+        let id = *self.by_name.get(name)?.calls.first()?;
+        let waiter = self.waiters.get_mut(&id)?;
+        (!waiter.is_stored && !waiter.is_requesting).then_some((id, waiter))
+    }
+}

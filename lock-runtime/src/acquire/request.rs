@@ -1,0 +1,118 @@
+//! Sends one acquire request. It runs on the background thread, so a caller that is not polled
+//! blocks no connection, and its timeouts count only the server's time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tracing::instrument::WithSubscriber;
+
+use super::hand_off::HAND_OFF_PERIOD;
+use super::wait_queues::CallId;
+use super::{Acquirer, multi_key};
+use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, Fences};
+use crate::background::clock::BootInstant;
+use crate::lease::release;
+use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
+use crate::options::LeaseOptions;
+
+/// A lock that the server granted with a short ttl is renewed after this delay at the latest. A
+/// body that finishes sooner needs no renewal.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) struct Request {
+    pub(super) call: CallId,
+    pub(super) claim: Claim,
+    pub(super) acquire: AcquireRequest,
+    /// The keys that have refused the call, as indices into the claim's keys.
+    pub(super) contended: Vec<usize>,
+    pub(super) timeout: Duration,
+    pub(super) cancelled: CancellationToken,
+}
+
+/// When a request was sent, and when its reply arrived. The caller may be polled much later.
+#[derive(Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) sent: BootInstant,
+    pub(super) replied: BootInstant,
+}
+
+/// A lock that is held for a call, and becomes a lease when that call is polled.
+pub(super) struct Grant {
+    pub(super) lease: NewLease,
+    /// How many more calls of the same mode fit in.
+    pub(super) room: usize,
+}
+
+impl Grant {
+    /// `ttl` is the ttl that the server has set. It counts from the request, not from the reply
+    /// (Redis documentation; node-redlock#296).
+    pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
+        let (deadline, mut next_renewal) = (deadline(timing.sent, ttl), next_renewal(timing.sent, options));
+        if ttl < options.ttl {
+            let delay = FIRST_RENEWAL_DELAY.min(deadline.since(timing.replied) / 4);
+            next_renewal = next_renewal.min(timing.replied.plus(delay));
+        }
+        let budget = HandOffBudget {
+            left: fences.count - 1,
+            requested_at: timing.sent,
+            until: timing.replied.plus(HAND_OFF_PERIOD),
+        };
+        let lease = NewLease {
+            claim,
+            fence: fences.first,
+            deadline,
+            next_renewal,
+            granted_at: timing.replied,
+            hand_offs: (budget.left > 0).then(|| Box::new(budget)),
+        };
+        Self { lease, room: 0 }
+    }
+}
+
+impl Acquirer {
+    /// Returns the reply and the time of its arrival, or `None` if the call was ended meanwhile or
+    /// the background thread has stopped.
+    pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
+        let acquirer = Arc::clone(self);
+        let task = async move {
+            // If its future is dropped, the backend releases what the request may have locked.
+            let reply = tokio::select! {
+                biased;
+                () = request.cancelled.cancelled() => return None,
+                reply = acquirer.ask_backend(&request) => reply,
+            };
+            acquirer.record_stored(request, &reply);
+            Some((reply, acquirer.clock().now()))
+        };
+        self.active_leases.start(task.with_current_subscriber()).join().await?
+    }
+
+    async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {
+        #[cfg(feature = "once")]
+        if request.acquire.max_result_len.is_some() {
+            return Box::pin(self.acquire_or_share_result(request)).await;
+        }
+        if request.claim.keys.are_several() {
+            return Box::pin(multi_key::acquire(self, request)).await;
+        }
+        let backend = &self.context().backend;
+        backend.acquire(&request.claim, &request.acquire, request.timeout).await
+    }
+
+    /// Records that the server now stores the claim, or releases it if its call has just ended.
+    fn record_stored(&self, request: Request, reply: &BackendResult<Acquired>) {
+        let is_stored = match reply {
+            Ok(Acquired::Granted { .. }) => true,
+            Ok(Acquired::Refused(_)) => request.acquire.queue.is_some() && self.context().capabilities.has_wait_queues,
+            Ok(Acquired::Cached(_)) | Err(_) => false,
+        };
+        let has_call = self.queues.with(|queues| {
+            let waiter = queues.waiters.get_mut(&request.call);
+            waiter.map(|waiter| waiter.is_stored |= is_stored).is_some()
+        });
+        if is_stored && !has_call {
+            release::give_up(&self.active_leases, request.claim, request.acquire.ttl);
+        }
+    }
+}

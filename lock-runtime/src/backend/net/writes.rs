@@ -1,0 +1,89 @@
+//! Tells when a request has been written to its socket, which neither client library reports.
+//!
+//! A connection's driver writes all queued requests whenever it is polled, unless the socket is
+//! full. So a request is written after the first poll in which the socket took everything.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use tokio::task::unconstrained;
+
+use super::stream::Stream;
+use crate::mutex::Mutex;
+
+/// The writes of one connection.
+#[derive(Default)]
+pub(crate) struct Writes {
+    waiting: Mutex<Vec<Arc<Notify>>>,
+    /// The socket was full during the driver's current poll.
+    is_blocked: AtomicBool,
+}
+
+impl Writes {
+    pub(crate) fn watch(self: &Arc<Self>, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+        Box::new(Watched(stream, Arc::clone(self)))
+    }
+
+    /// Notifies `written` once the requests that are queued now have been written. If the
+    /// connection breaks first, it is not notified.
+    pub(crate) fn notify_when_written(&self, written: Vec<Arc<Notify>>) {
+        if !written.is_empty() {
+            self.waiting.lock().extend(written);
+        }
+    }
+
+    /// Runs the driver of the stream that was passed to [`watch`](Self::watch).
+    pub(crate) async fn drive(&self, driver: impl Future<Output = ()>) {
+        // With tokio's cooperative budget, the driver could stop before it has seen all requests.
+        let mut driver = pin!(unconstrained(driver));
+        poll_fn(|context| {
+            let written = std::mem::take(&mut *self.waiting.lock());
+            self.is_blocked.store(false, Ordering::Relaxed);
+            let poll = driver.as_mut().poll(context);
+            if poll.is_ready() || self.is_blocked.load(Ordering::Relaxed) {
+                self.notify_when_written(written);
+            } else {
+                written.iter().for_each(|written| written.notify_one());
+            }
+            poll
+        })
+        .await;
+    }
+
+    fn record<T>(&self, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if !matches!(poll, Poll::Ready(Ok(_))) {
+            self.is_blocked.store(true, Ordering::Relaxed);
+        }
+        poll
+    }
+}
+
+struct Watched(Box<dyn Stream>, Arc<Writes>);
+
+impl AsyncRead for Watched {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Watched {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.0).poll_write(cx, bytes);
+        self.1.record(poll)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.0).poll_flush(cx);
+        self.1.record(poll)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,110 @@
+//! Calls that fit together: for their own keys, for permits, or for one cached result.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_tests::replication::info;
+use lock_tests::{Fixture, Proxy, Replication, Topology, each_backend, spawn, until_waited_for, within};
+
+use crate::support::{LATE, LONG, SOON, ask, job, ms, usual};
+
+#[tokio::test]
+async fn five_hundred_calls_that_wait_for_a_distant_replica_all_run() {
+    let replication = Replication::start(1);
+    let proxy = Proxy::with_rtt(replication.master.port(), ms(80));
+    let builder = LockManager::builder().url(proxy.url()).min_replicas(1);
+    let locks = builder.connect().await.unwrap();
+    let call = |number| spawn(locks.lock(format!("job:{number}")).ttl(LONG).run(async {}));
+    for outcome in join_all((0..500).map(call)).await {
+        outcome.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn repeats_of_a_large_result_share_one_copy() {
+    const SIZE: usize = 1_000_000;
+    let server = lock_tests::RedisServer::start();
+    let proxy = Proxy::with_rtt(server.port(), ms(100));
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let call = async |text: String| {
+        let body = async { Ok::<_, ()>(text) };
+        let output = usual(&locks).run_once(LONG, body).await;
+        assert_eq!(output.unwrap().unwrap().len(), SIZE);
+    };
+    call("x".repeat(SIZE)).await;
+    let sent = || {
+        info(&server, "stats", "total_net_output_bytes")
+            .unwrap()
+            .parse::<usize>()
+            .unwrap()
+    };
+    let before = sent();
+    join_all((0..60).map(|_| call(String::new()))).await;
+    // A call that begins after the first request needs a second one.
+    let copies = (sent() - before) / SIZE;
+    assert!((1..=2).contains(&copies), "{copies}");
+}
+
+/// The result is stored before, between and after the waiter's requests.
+#[tokio::test]
+async fn a_distant_waiter_gets_a_result_whose_lock_stays_held() {
+    const RTT: u64 = 100;
+    let run = async |topology| {
+        let fixture = Fixture::remote(topology, ms(RTT)).await;
+        let (locks, other, runs) = (fixture.manager(), fixture.another_manager(), &AtomicU32::new(0));
+        let trial = async |step: u64| {
+            let request = |locks: &LockManager| {
+                locks
+                    .lock(format!("job:{step}"))
+                    .wait(LONG)
+                    .hold_at_least(LONG)
+                    .ttl(LONG)
+            };
+            let mut waiter = None;
+            let body = async {
+                let never = async { Err::<u64, _>(()) };
+                waiter = Some(spawn(request(other).run_once(LONG, never)));
+                tokio::time::sleep(ms(step * RTT / 4)).await;
+                runs.fetch_add(1, Ordering::SeqCst);
+                Ok::<_, ()>(step)
+            };
+            request(locks).run_once(LONG, body).await.unwrap().unwrap();
+            let output = within(SOON, topology.name(), waiter.unwrap()).await;
+            assert_eq!(output.unwrap().unwrap(), Ok(step));
+        };
+        join_all((0..12).map(trial)).await;
+        assert_eq!(runs.load(Ordering::SeqCst), 12);
+    };
+    tokio::join!(run(Topology::Redis), run(Topology::Postgres));
+}
+
+#[tokio::test]
+async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, other) = (fixture.manager(), fixture.another_manager());
+        let first = job(locks).permits(2).acquire().await.unwrap();
+        let _second = job(locks).permits(2).acquire().await.unwrap();
+        let older = ask(usual(other).permits(2));
+        until_waited_for(locks, "job").await;
+        assert!(job(locks).permits(8).try_acquire().await.unwrap().is_none());
+        let later = ask(usual(locks).permits(8));
+        first.release().await.unwrap();
+        let older = within(LATE, "the older call", older).await.unwrap();
+        let later = within(LATE, "the later call", later).await.unwrap();
+        assert!(older.fence() < later.fence());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_holder_with_one_permit_admits_calls_with_more() {
+    each_backend(async |fixture: Fixture| {
+        let mut holders = vec![job(fixture.manager()).permits(1).acquire().await.unwrap()];
+        for _ in 0..3 {
+            holders.extend(job(fixture.another_manager()).permits(3).try_acquire().await.unwrap());
+        }
+        assert_eq!(holders.len(), 3);
+    })
+    .await;
+}

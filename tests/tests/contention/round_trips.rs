@@ -1,0 +1,104 @@
+//! How many round trips a call waits for when nobody else wants its lock.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
+use lock_tests::{Fixture, Topology};
+
+use crate::support::{LONG, ms};
+
+/// So long that the time of a call, divided by it, is a count.
+const RTT: Duration = ms(100);
+
+async fn on_each_server(test: impl AsyncFn(&Fixture)) {
+    let run = async |topology| {
+        let fixture = Fixture::remote(topology, ms(1)).await;
+        fixture.proxies()[0].set_rtt(RTT);
+        test(&fixture).await;
+    };
+    tokio::join!(run(Topology::Redis), run(Topology::Postgres));
+}
+
+/// A busy machine or a first call can only make a call slower, so the fastest call counts.
+async fn assert_round_trips(what: &str, fixture: &Fixture, expected: u128, call: impl AsyncFn()) {
+    let mut counts = Vec::new();
+    while counts.len() < 3 || (counts.len() < 30 && !counts.contains(&expected)) {
+        let began = Instant::now();
+        call().await;
+        counts.push(began.elapsed().as_micros() / RTT.as_micros());
+    }
+    assert_eq!(counts.iter().min(), Some(&expected), "{what} on {}", fixture.name());
+}
+
+#[tokio::test]
+async fn a_call_that_may_wait_takes_one_round_trip_in_every_mode() {
+    on_each_server(async |fixture| {
+        let locks = fixture.manager();
+        for (mode, request) in [
+            ("exclusive", locks.lock("job")),
+            ("shared", locks.lock("job").shared()),
+            ("permits", locks.lock("job").permits(3)),
+            ("two keys", locks.lock_all(["job", "other"])),
+        ] {
+            let call = async || request.clone().wait(LONG).run(async {}).await.unwrap();
+            assert_round_trips(mode, fixture, 1, call).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn once_takes_two_round_trips_for_its_first_run_and_one_for_a_repeat() {
+    on_each_server(async |fixture| {
+        let (locks, runs) = (fixture.manager(), AtomicU32::new(0));
+        let call = async |number: u32| {
+            let body = async { Ok::<_, ()>(runs.fetch_add(1, Ordering::SeqCst)) };
+            let request = locks.lock(format!("job:{number}")).wait(LONG);
+            assert_eq!(request.run_once(LONG, body).await.unwrap(), Ok(number));
+        };
+        assert_round_trips("a first run", fixture, 2, async || {
+            call(runs.load(Ordering::SeqCst)).await
+        })
+        .await;
+        assert_round_trips("a repeat", fixture, 1, async || call(0).await).await;
+    })
+    .await;
+}
+
+#[distributed_lock(key = "job", manager = locks)]
+async fn failing(locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "job", on_conflict = "skip", manager = locks)]
+async fn skipping(locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "job", on_conflict = "queue", manager = locks)]
+async fn queueing(#[state] locks: &LockManager) -> Result<Outcome<()>, LockError> {
+    Ok(Outcome::Done(()))
+}
+
+#[tokio::test]
+async fn a_call_that_does_not_wait_for_its_lock_waits_for_its_release() {
+    on_each_server(async |fixture| {
+        let locks = fixture.manager();
+        assert_round_trips("fail", fixture, 2, async || failing(locks).await.unwrap()).await;
+        assert_round_trips("skip", fixture, 2, async || skipping(locks).await.unwrap()).await;
+        let direct = async || assert!(matches!(queueing(locks).await, Ok(Outcome::Done(()))));
+        assert_round_trips("queue", fixture, 2, direct).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn with_wait_for_release_every_call_waits_for_its_release() {
+    on_each_server(async |fixture| {
+        let locks = fixture.builder().wait_for_release(true).connect().await.unwrap();
+        let call = async || locks.lock("job").wait(LONG).run(async {}).await.unwrap();
+        assert_round_trips("retry", fixture, 2, call).await;
+    })
+    .await;
+}
