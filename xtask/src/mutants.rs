@@ -58,7 +58,14 @@ const GROUPS: [Group; 3] = [
                 without_redis: true,
             },
             Stage {
-                tests: &["--package=lock-tests", "--lib", "--test=behaviour", "--test=faults"],
+                tests: &[
+                    "--package=lock-tests",
+                    "--lib",
+                    "--test=behaviour",
+                    "--test=contention",
+                    "--test=faults",
+                    "--test=topologies",
+                ],
                 only: &[],
                 without_redis: false,
             },
