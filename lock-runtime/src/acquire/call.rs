@@ -11,7 +11,7 @@ use super::Acquirer;
 use super::hand_off::{HAND_OFF_PERIOD, MAX_FENCES};
 use super::multi_key::ContendedKeys;
 use super::request::{Grant, Request, Timing};
-use super::wait_queues::{CallId, LastReply, Queues, Waiter, queue_name};
+use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
 use crate::backend::{
     AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, QueueRequest, REPLY_TIMEOUT,
     Refusal, SubscribeTo, Subscription,
@@ -180,7 +180,12 @@ impl<'a> Call<'a> {
             if now >= due {
                 return Ok(None);
             }
-            if let Some(notification) = self.sleep_until(due).await {
+            let notification = self.sleep_until(due).await;
+            let overslept = self.now().since(due);
+            if overslept > REPLY_GRACE {
+                self.failing_since = self.failing_since.map(|since| since.plus(overslept));
+            }
+            if let Some(notification) = notification {
                 return Ok(self.read_notification(notification));
             }
         }
@@ -208,7 +213,7 @@ impl<'a> Call<'a> {
     /// Returns the grant in `notification` if it is usable. Otherwise the call sends a request.
     fn read_notification(&mut self, notification: Notification) -> Option<Box<Grant>> {
         if self.options.mode == LockMode::Shared {
-            self.acquirer.queues.with(|queues| queues.wake_if(self.id, |_| true));
+            self.acquirer.queues.with(|queues| queues.wake_all(self.id));
         }
         let (Notification::Granted { fence, request_number }, Some(position)) = (notification, &self.position) else {
             return None;
@@ -306,8 +311,7 @@ impl<'a> Call<'a> {
                 Reply::Granted(Box::new(grant))
             }
             Ok(Acquired::Cached(record)) => {
-                let wants_it = |waiter: &Waiter| waiter.options.accepts_result;
-                acquirer.queues.with(|queues| queues.wake_if(id, wants_it));
+                acquirer.queues.with(|queues| queues.wake_all(id));
                 Reply::Cached(record.ok_or_else(|| self.interrupted())?)
             }
             Ok(Acquired::Refused(refusal)) => Reply::Refused(refusal, timing),
@@ -413,9 +417,10 @@ impl<'a> Call<'a> {
         let key = self.keys.all().get(holder.key_index).unwrap_or(self.keys.first());
         let context = self.acquirer.context();
         context.report_refusal(timing.replied, key, &holder, self.options, &self.telemetry);
-        let name = self.options.wait.holder.map(|_| queue_name(key, self.options.mode));
         let is_first = self.with(|queues| {
-            queues.move_to(id, name);
+            if self.options.wait.holder.is_some() {
+                queues.move_with_followers(id, &QueueName::new(key, self.options));
+            }
             queues.record(id, LastReply::Refused(holder.clone(), timing), 0);
             Some(queues.is_first(id))
         })?;
@@ -528,11 +533,11 @@ impl<'a> Call<'a> {
 
     /// Returns the index of the key in whose queue the call waits.
     fn queue_key(&self) -> Option<usize> {
-        let (name, _) = self
+        let name = self
             .acquirer
             .queues
             .with(|queues| queues.waiters.get(&self.id)?.queue.clone())?;
-        self.keys.all().iter().position(|key| key.name() == &*name)
+        self.keys.all().iter().position(|key| key.name() == &*name.lock)
     }
 
     fn now(&self) -> BootInstant {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::request::Grant;
-use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter, queue_name};
+use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter};
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::fence::Fence;
@@ -30,14 +30,13 @@ impl Waiters for WaitQueues {
             return false;
         }
         self.with(|queues| {
-            let Some((id, next)) = queues.idle_first(&queue_name(lease.key(), LockMode::Exclusive)) else {
+            let Some((id, next)) = queues.idle_first(&QueueName::exclusive(lease.key().name().into())) else {
                 return false;
             };
             let options = next.options.lease;
             // A renewal with a shorter ttl would end the lock before the deadline that the waiter
             // inherits. Operators read `long_hold` from the lock's value, which does not change.
             let suits = next.claim.is_plain()
-                && !next.options.accepts_result
                 && next.arrived <= budget.requested_at
                 && (options.ttl, &next.claim.value.long_hold) == (ttl, &lease.claim.value.long_hold)
                 && options.renew_every.is_some();
@@ -63,7 +62,7 @@ impl Waiters for WaitQueues {
     }
 
     fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor> {
-        let exclusive = queue_name(released.key(), LockMode::Exclusive);
+        let exclusive = QueueName::exclusive(released.key().name().into());
         self.with(|queues| {
             // Other queues have a request due, or must not skip their backoff after a failure.
             let is_waiting =
@@ -72,8 +71,8 @@ impl Waiters for WaitQueues {
             let of_key = queues
                 .by_name
                 .range(&exclusive..)
-                .take_while(|((name, _), _)| *name == exclusive.0);
-            for ((_, mode), queue) in of_key.filter(|(_, queue)| is_waiting(queue)) {
+                .take_while(|(name, _)| name.lock == exclusive.lock);
+            for (QueueName { mode, .. }, queue) in of_key.filter(|(_, queue)| is_waiting(queue)) {
                 let calls = queue.calls.iter().copied();
                 let is_asleep = |id: &CallId| queues.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
                 match (released.value.mode, mode) {
@@ -96,10 +95,10 @@ impl Waiters for WaitQueues {
 }
 
 impl Queues {
-    /// Returns the first waiter of a queue, unless the server knows its claim or soon may.
+    /// Returns the first waiter of a queue, if it is idle.
     fn idle_first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
         let id = *self.by_name.get(name)?.calls.first()?;
         let waiter = self.waiters.get_mut(&id)?;
-        (!waiter.is_stored && !waiter.is_requesting).then_some((id, waiter))
+        waiter.is_idle().then_some((id, waiter))
     }
 }

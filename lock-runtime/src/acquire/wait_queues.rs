@@ -20,8 +20,33 @@ use crate::options::{LockMode, ResolvedOptions};
 
 /// Numbers the calls in the order of their arrival.
 pub(super) type CallId = u64;
-/// The name of a lock, and the mode in which the queue's calls want it.
-pub(super) type QueueName = (Arc<str>, LockMode);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueueName {
+    pub(super) lock: Arc<str>,
+    pub(super) mode: LockMode,
+    /// Calls with `once` have their own queue, because a cached result serves only them.
+    pub(super) accepts_result: bool,
+}
+
+impl QueueName {
+    pub(super) fn new(key: &Key, options: &ResolvedOptions) -> Self {
+        Self {
+            lock: key.name().into(),
+            mode: options.mode,
+            accepts_result: options.accepts_result,
+        }
+    }
+
+    /// Returns the name of a lock's queue of writers, which sorts before its other queues.
+    pub(super) fn exclusive(lock: Arc<str>) -> Self {
+        Self {
+            lock,
+            mode: LockMode::Exclusive,
+            accepts_result: false,
+        }
+    }
+}
 
 pub(super) struct WaitQueues {
     queues: Mutex<Queues>,
@@ -82,6 +107,13 @@ pub(super) struct Waiter {
     pub(super) _guards: (DropGuard, TaskTrackerToken),
 }
 
+impl Waiter {
+    /// Returns false if the server knows the claim, or soon may.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_stored && !self.is_requesting
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) calls: BTreeSet<CallId>,
@@ -109,7 +141,7 @@ impl Queues {
     pub(super) fn insert(&mut self, waiter: Box<Waiter>) -> CallId {
         let (claim, options) = (&waiter.claim, &waiter.options);
         let keys = claim.keys.all().iter().filter(|_| options.wait.holder.is_some());
-        let lengths = keys.map(|key| queue_name(key, options.mode)).map(|name| {
+        let lengths = keys.map(|key| QueueName::new(key, options)).map(|name| {
             let len = self.by_name.get(&name).map_or(0, |queue| queue.calls.len());
             (len, name)
         });
@@ -156,6 +188,22 @@ impl Queues {
         }
     }
 
+    /// Moves a call to the queue of a key that has refused it. Younger calls for that key follow,
+    /// or each would block the old queue for a round trip, only to get the same refusal.
+    pub(super) fn move_with_followers(&mut self, id: CallId, name: &QueueName) {
+        let old = self.waiters.get(&id).and_then(|waiter| waiter.queue.as_ref());
+        let old = old.filter(|old| *old != name).and_then(|old| self.by_name.get(old));
+        let follows = |other: &&CallId| {
+            let waiter = self.waiters.get(other);
+            waiter.is_some_and(|waiter| waiter.is_idle() && waiter.claim.keys.contain(&name.lock))
+        };
+        let younger = old.into_iter().flat_map(|old| old.calls.range(id + 1..));
+        let followers: Vec<_> = younger.filter(follows).copied().collect();
+        for call in followers.into_iter().chain([id]) {
+            self.move_to(call, Some(name.clone()));
+        }
+    }
+
     pub(super) fn queue_of(&mut self, id: CallId) -> Option<&mut Queue> {
         self.by_name.get_mut(self.waiters.get(&id)?.queue.as_ref()?)
     }
@@ -175,17 +223,22 @@ impl Queues {
         self.wake(woken);
     }
 
-    /// Wakes the waiters in the queue of the call `id` that `which` selects.
-    pub(super) fn wake_if(&mut self, id: CallId, which: impl Fn(&Waiter) -> bool) {
-        let mut calls = self.queue_of(id).map(|queue| queue.calls.clone()).unwrap_or_default();
-        calls.retain(|call| self.waiters.get(call).is_some_and(|waiter| which(waiter)));
-        self.wake(calls);
+    /// Wakes all waiters in the queue of the call `id`.
+    pub(super) fn wake_all(&mut self, id: CallId) {
+        let calls = self.queue_of(id).map(|queue| queue.calls.clone());
+        self.wake(calls.unwrap_or_default());
     }
 
-    /// Lets these calls send a request, each with its own claim.
+    /// Lets these calls send a request, each with its own claim. Skips those that would only be
+    /// refused, because they cannot share the lock with an older writer of this process.
     pub(super) fn wake(&mut self, calls: impl IntoIterator<Item = CallId>) {
         for id in calls {
-            if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) {
+            let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) else {
+                continue;
+            };
+            let shared = waiter.queue.as_ref().filter(|name| name.mode != LockMode::Exclusive);
+            let writers = shared.and_then(|name| self.by_name.get(&QueueName::exclusive(Arc::clone(&name.lock))));
+            if writers.is_none_or(|writers| writers.calls.first() > Some(&id)) {
                 waiter.is_woken = true;
                 self.notify(id);
             }
@@ -196,8 +249,4 @@ impl Queues {
         let waiter = self.waiters.get(&id);
         self.changed.extend(waiter.map(|waiter| Arc::clone(&waiter.changed)));
     }
-}
-
-pub(super) fn queue_name(key: &Key, mode: LockMode) -> QueueName {
-    (key.name().into(), mode)
 }

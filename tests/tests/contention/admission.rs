@@ -80,6 +80,20 @@ async fn a_distant_waiter_gets_a_result_whose_lock_stays_held() {
 }
 
 #[tokio::test]
+async fn a_cached_result_does_not_wait_behind_a_call_without_once() {
+    each_backend(async |fixture: Fixture| {
+        let locks = fixture.manager();
+        let call = async |value: u8| job(locks).run_once(LONG, async { Ok::<_, ()>(value) }).await.unwrap();
+        assert_eq!(call(1).await, Ok(1));
+        let _holder = job(locks).acquire().await.unwrap();
+        let _plain = ask(job(locks));
+        until_waited_for(locks, "job").await;
+        assert_eq!(within(SOON, "the result", call(2)).await, Ok(1));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());

@@ -91,6 +91,34 @@ async fn no_later_reader_passes_a_writer_with_min_replicas() {
     drop(within(LATE, "the writer", writer).await.unwrap());
 }
 
+#[tokio::test]
+async fn in_a_cluster_a_waiter_does_not_keep_a_key_that_only_shares_a_slot_with_its_busy_one() {
+    let fixture = Fixture::remote(lock_tests::Topology::Cluster, ms(1)).await;
+    let (locks, other) = (fixture.manager(), fixture.another_manager());
+    let _holder = other.lock("{slot}a").ttl(LONG).acquire().await.unwrap();
+    let _all = ask(locks.lock_all(["{slot}a", "{slot}b", "other"]).wait(LONG));
+    until_waited_for(other, "{slot}a").await;
+    within(LATE, "the free key", use_key(other, "{slot}b")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_a_paused_clock_calls_that_begin_together_have_one_order_on_all_keys() {
+    let fixture = Fixture::memory().await;
+    let (one, two) = (fixture.manager(), fixture.another_manager());
+    let holder = one.lock("a").acquire().await.unwrap();
+    // `first` is refused by `b` only after `second` has joined that queue.
+    let first = ask(one.lock_all(["a", "b"]).wait(LONG));
+    tokio::task::yield_now().await;
+    let other_holder = two.lock("b").acquire().await.unwrap();
+    let second = ask(two.lock_all(["a", "b"]).wait(LONG));
+    sleep(ms(100)).await;
+    drop((holder, other_holder));
+    let began = tokio::time::Instant::now();
+    drop(first.await.unwrap());
+    drop(second.await.unwrap());
+    assert_eq!(began.elapsed(), ms(0));
+}
+
 /// The call for both keys gets its position on `a` from the release, and not from a refusal.
 #[tokio::test]
 async fn a_call_that_follows_a_release_does_not_keep_that_key_from_the_holder_of_its_other_key() {

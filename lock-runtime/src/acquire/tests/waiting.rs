@@ -116,11 +116,29 @@ async fn a_waiter_that_loses_its_position_in_an_outage_backs_off() {
 
 #[tokio::test(start_paused = true)]
 async fn the_time_for_which_a_call_is_not_polled_is_no_part_of_an_outage() {
-    let replies = [unsent(), unsent(), Ok(granted())].map(|reply| (AT_ONCE, reply));
-    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
-    let options = CallOptions::retry();
-    let mut call = pin!(acquire(&manager, &options));
-    assert!(call.as_mut().now_or_never().is_none());
-    sleep(ms(15_000)).await;
-    assert!(call.await.is_ok());
+    // Until before the reply, and until the backoff after it.
+    for polled_for in [1, 7] {
+        let replies = [unsent(), unsent(), Ok(granted())].map(|reply| (ms(5), reply));
+        let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+        let options = CallOptions::retry();
+        let mut call = pin!(acquire(&manager, &options));
+        assert!(timeout(ms(polled_for), call.as_mut()).await.is_err());
+        sleep(ms(15_000)).await;
+        assert!(call.await.is_ok(), "{polled_for}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_wakes_no_reader_behind_a_writer_of_its_process() {
+    let (backend, manager) = refusing(ms(10)).manager();
+    let holder = crate::manager::mock_backend::lease(&manager, &CallOptions::fail());
+    let holder = LeaseHandle::new(holder, crate::manager::mock_backend::active_leases(&manager));
+    let (writer, reader) = (waiting(LONG), waiting(LONG).shared());
+    let calls = join_all([&reader, &reader, &writer, &reader, &reader].map(|options| acquire(&manager, options)));
+    let mut calls = pin!(calls);
+    assert!(timeout(ms(100), &mut calls).await.is_err());
+    let before = backend.parameters.lock().unwrap().len();
+    drop(holder);
+    assert!(timeout(ms(5), calls).await.is_err());
+    assert_eq!(backend.parameters.lock().unwrap().len() - before, 3);
 }

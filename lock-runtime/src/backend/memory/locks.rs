@@ -41,6 +41,7 @@ struct LockTableState {
     origin: Origin,
     /// The last fencing token issued for any lock.
     last_fence: u64,
+    last_arrival: u64,
     /// The cached results and their expiry times.
     #[cfg(feature = "once")]
     results: HashMap<String, (Arc<str>, BootInstant)>,
@@ -71,9 +72,13 @@ struct WaitEntry {
     value: OwnerToken,
     calls: u64,
     /// When the first call of this process started waiting.
-    since: BootInstant,
+    since: Arrival,
     valid_until: BootInstant,
 }
+
+/// A time, and a number that breaks ties in the same way on all keys. With a paused clock, ties are
+/// common.
+type Arrival = (BootInstant, u64);
 
 const LOCKS_PER_PAGE: usize = 500;
 /// How many force-releases are remembered, so that a holder can look up who released its lock.
@@ -129,7 +134,7 @@ impl LockTable {
                 state.leave_queue(claim.name(), &claim.value, now);
                 return Acquired::Cached(Some(result));
             }
-            let (keys, mut since) = (claim.keys.all(), now.minus(request.waited));
+            let (keys, mut since) = (claim.keys.all(), state.arrival(now.minus(request.waited)));
             for lock in keys.iter().filter_map(|key| state.locks.get(key.name())) {
                 since = lock
                     .waiting_index(&claim.value)
@@ -178,6 +183,7 @@ impl LockTable {
 
     pub(super) fn release(&self, claim: &Claim, release: Release, now: BootInstant) -> Released {
         self.change(|state| {
+            let (_, number) = state.arrival(now);
             let Some(lock) = state.locks.get_mut(claim.name()) else {
                 return Released::Missing;
             };
@@ -186,7 +192,7 @@ impl LockTable {
                 lock.join(WaitEntry {
                     value: successor.value,
                     calls: successor.calls,
-                    since: now.minus(successor.waited),
+                    since: (now.minus(successor.waited), number),
                     valid_until: now.plus(Successor::POSITION_TTL),
                 });
             }
@@ -282,6 +288,11 @@ impl LockTable {
 }
 
 impl LockTableState {
+    fn arrival(&mut self, time: BootInstant) -> Arrival {
+        self.last_arrival += 1;
+        (time, self.last_arrival)
+    }
+
     fn unix_micros(&self, now: BootInstant) -> u64 {
         self.origin.unix_time(now, Duration::as_micros)
     }
@@ -408,7 +419,7 @@ impl Lock {
 
     /// The rule of [`Backend::acquire`](crate::backend::Backend::acquire), for a claim that has
     /// waited `since`.
-    fn admits(&self, value: &OwnerToken, since: BootInstant) -> bool {
+    fn admits(&self, value: &OwnerToken, since: Arrival) -> bool {
         let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
         let is_older = |entry: &&WaitEntry| entry.value.token != value.token && entry.since <= since;
         let older = || self.waiting.iter().take_while(is_older);
@@ -422,7 +433,7 @@ impl Lock {
 
     /// Returns who is in the way of the claim `value`, or `None` if it can have this lock.
     /// `remaining` is the time until that may change by itself.
-    fn refusal(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> Option<StoredLock> {
+    fn refusal(&mut self, value: &OwnerToken, since: Arrival, now: BootInstant) -> Option<StoredLock> {
         self.remove_expired(now);
         if self.holder_index(value).is_some() || self.admits(value, since) {
             return None;

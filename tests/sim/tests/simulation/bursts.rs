@@ -231,7 +231,7 @@ async fn none_of_a_thousand_waiters_fails_in_any_mode() {
                 .map(Result::unwrap),
         }
     };
-    // The last burst mixes all modes. It is smaller, because each writer wakes all readers.
+    // The last burst mixes all modes. It is smaller, because its calls cannot share requests.
     for modes in [0..1, 1..2, 2..3, 3..4, 4..5, 0..5] {
         let calls = (0..if modes.len() == 1 { 1_000 } else { 200 }).zip(modes.clone().cycle());
         for outcome in join_all(calls.map(|(number, mode)| call(number, mode))).await {
@@ -360,6 +360,20 @@ async fn a_burst_that_waits_for_another_key_does_not_block_its_key_in_common() {
         assert!(began - started < RTT * 3 * CALLS, "{:?}", began - started);
     };
     poll_until(join_all((1..=CALLS).map(call)), others).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_for_two_keys_does_not_keep_the_free_one_from_the_holder_of_the_other() {
+    let [locks, other] = managers(RTT).await;
+    let _stock = other.lock("stock").acquire().await.unwrap();
+    let holder = job(&other).acquire().await.unwrap();
+    let call = |_| locks.lock_all(["job", "stock"]).wait(ms(600_000)).acquire();
+    let nested = async {
+        sleep(RTT * 8).await;
+        holder.release().await.unwrap();
+        hold(job(&locks), Duration::ZERO).await;
+    };
+    poll_until(join_all((0..300).map(call)), nested).await;
 }
 
 /// Redlock servers, whose host names are their indices.

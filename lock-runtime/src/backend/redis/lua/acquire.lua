@@ -59,7 +59,7 @@ end
 if refusal[3] or only_looks then
   for _, lock in ipairs(locks) do
     local has_left = false
-    if waiter and (lock.refuses or only_looks or keeps_free_keys and entry_of(lock, claim)) then
+    if waiter and (lock.refuses or keeps_free_keys and entry_of(lock, claim)) then
       join(lock, claim, waiter)
       mark(lock.name, lock.value)
     else
