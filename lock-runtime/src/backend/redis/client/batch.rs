@@ -4,11 +4,10 @@
 //! can share one XADD, and deletes can share one script call. A pipeline is sent without waiting
 //! for the replies to the previous one.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -141,7 +140,9 @@ async fn run(
                 },
             }
         }
-        yield_once().await;
+        // Lets the requests that other threads have started join this batch. The scheduler runs
+        // those only when it has no task of its own left.
+        tokio::task::yield_now().await;
         let (mut operations, mut senders, mut written) = (Vec::<Operation>::new(), Vec::new(), Vec::new());
         while let Some(request) = next.take().or_else(|| requests.try_recv().ok()) {
             // Put two SETs of the same key into separate batches, because the SETs of one batch
@@ -165,20 +166,6 @@ async fn run(
             writes.notify_when_written(written);
         }
     }
-}
-
-/// Lets other ready tasks run. Tokio's `yield_now` is not used because it also waits for the
-/// sockets to be polled.
-async fn yield_once() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 async fn deliver(
