@@ -8,9 +8,9 @@ use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, 
 
 /// The time for which a shutdown continues to release claims whose requests got no reply.
 const LAST_CALL: Duration = Duration::from_millis(1_500);
-/// For how many ms a lock without a holder may be kept for a waiter that was notified, if its
-/// replies are slow.
-const RESERVED_MS: i64 = 3_000;
+/// For how many ms a lock without a holder may be kept for a waiter: as long as its position lasts,
+/// which is 1.5 s plus two round trips. A reply counts for up to 4.5 s.
+const RESERVED_MS: i64 = 1_500 + 2 * 4_500;
 
 impl Observer {
     /// Judges a new hold: its servers gave it the fencing token, which is the largest so far, and
