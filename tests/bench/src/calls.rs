@@ -14,10 +14,10 @@ use crate::bench::{Bench, LIMIT, float};
 use crate::source::repository;
 use crate::worker::Worker;
 
-pub(crate) use self::protocol::{Call, Measurement, Plan, Step};
+pub(crate) use self::protocol::{Call, Measurement, Plan};
 
 /// The commit that this build is compared with.
-pub(crate) const BASELINE: &str = "83868c5";
+pub(crate) const BASELINE: &str = "6815864";
 
 impl Measurement {
     /// Completed calls a second.
@@ -30,14 +30,14 @@ impl Measurement {
         self.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e3)
     }
 
-    /// Combines two processes that ran at the same time. The p99 is that of the slower one.
-    fn merge((one, other): (Measurement, Measurement)) -> Measurement {
+    /// Combines two processes that ran at the same time. The p99 is that of the slower self.
+    fn merge(self, other: Measurement) -> Measurement {
         Measurement {
-            completed: one.completed + other.completed,
-            elapsed: one.elapsed.max(other.elapsed),
-            p99: one.p99.max(other.p99),
-            failed: one.failed + other.failed,
-            error: one.error.or(other.error),
+            completed: self.completed + other.completed,
+            elapsed: self.elapsed.max(other.elapsed),
+            p99: self.p99.max(other.p99),
+            failed: self.failed + other.failed,
+            error: self.error.or(other.error),
         }
     }
 }
@@ -111,18 +111,16 @@ pub(crate) fn new_namespace() -> String {
     format!("bench{:05}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs a plan in several processes at once, and returns one measurement for each step. `ready` is
-/// called between the warm-up and the first step.
-pub(crate) fn measure(program: &Path, plan: &Plan, processes: u32, ready: impl FnOnce()) -> Result<Vec<Measurement>> {
+/// Runs a plan in several processes at once, and combines their measurements. `ready` is called
+/// after the warm-up.
+pub(crate) fn measure(program: &Path, plan: &Plan, processes: u32, ready: impl FnOnce()) -> Result<Measurement> {
     let plan = serde_json::to_string(plan)?;
     let start = |_| Worker::start_program(&[program.into()], &plan, false, LIMIT);
     let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
     ready();
     workers.iter_mut().try_for_each(|worker| worker.go(0))?;
-    let mut outcomes = workers.into_iter().map(Worker::outcome::<Vec<Measurement>>);
+    let mut outcomes = workers.into_iter().map(Worker::outcome::<Measurement>);
     let first = outcomes.next().context("a process")??;
-    outcomes.try_fold(first, |steps, others| {
-        Ok(steps.into_iter().zip(others?).map(Measurement::merge).collect())
-    })
+    outcomes.try_fold(first, |sum, other| Ok(sum.merge(other?)))
 }

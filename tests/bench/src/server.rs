@@ -94,16 +94,6 @@ impl Server {
         Ok(format!("{kind}-{}", release.join(".")))
     }
 
-    /// Whether it needs no script to delete a key if that has a given value.
-    pub(crate) fn deletes_by_value(&self) -> bool {
-        [
-            &["DELIFEQ", "no such key", ""][..],
-            &["DELEX", "no such key", "IFEQ", ""],
-        ]
-        .into_iter()
-        .any(|command| self.redis.try_cli(command).is_ok())
-    }
-
     /// Since it started.
     pub(crate) fn usage(&self) -> Usage {
         let number = |info: &BTreeMap<String, String>, name: &str| -> f64 {

@@ -18,7 +18,7 @@ pub(crate) fn print(folder: &Path, servers: &[PathBuf]) -> Result<()> {
     match rows.iter().find_map(|row| row.rtt).map(humantime::format_duration) {
         Some(rtt) => writeln!(
             text,
-            "The round-trip time is {rtt}. No target is judged, because the targets are set for loopback.\n"
+            "The round-trip time is {rtt}. No target is judged, because each is set for its row's own round-trip time.\n"
         )?,
         None => writeln!(text, "{}", summary(&rows))?,
     }

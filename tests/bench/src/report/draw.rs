@@ -1,4 +1,4 @@
-//! Plots, as SVG: the distributions of a row's samples, and throughput and latency against load.
+//! Plots, as SVG: the distributions of a row's samples.
 
 use std::path::Path;
 
@@ -70,64 +70,6 @@ fn steps(samples: &[f64], low: f64) -> Vec<(f64, f64)> {
     let count = sorted.len() as f64;
     let part = |(index, value)| (value, 100.0 * (index + 1) as f64 / count);
     sorted.into_iter().enumerate().map(part).collect()
-}
-
-/// How one kind of call behaves under rising load.
-pub(crate) struct Curve {
-    pub(crate) name: &'static str,
-    /// Offered calls a second, completed calls a second, and p99 in milliseconds.
-    pub(crate) points: Vec<(f64, f64, f64)>,
-}
-
-/// A column for each titled panel: throughput above, p99 below.
-///
-/// # Errors
-/// When the file cannot be written.
-pub(crate) fn load_curves(path: &Path, panels: &[(String, Vec<Curve>)]) -> Result<()> {
-    draw_load(path, panels).map_err(|error| anyhow!("cannot draw {}: {error}", path.display()))
-}
-
-fn draw_load(path: &Path, panels: &[(String, Vec<Curve>)]) -> Result<(), Box<dyn std::error::Error>> {
-    let area = SVGBackend::new(path, (400 * u32::try_from(panels.len())?, 640)).into_drawing_area();
-    area.fill(&WHITE)?;
-    for (index, cell) in area.split_evenly((2, panels.len())).iter().enumerate() {
-        let (title, curves) = &panels[index % panels.len()];
-        let is_throughput = index < panels.len();
-        let (label, range) = match is_throughput {
-            true => ("completed calls a second", 1.0..100_000.0),
-            false => ("p99 of completed calls (ms)", 0.1..10_000.0),
-        };
-        let mut chart = ChartBuilder::on(cell)
-            .caption(format!("round-trip time {title}"), ("sans-serif", 16))
-            .margin(16)
-            .x_label_area_size(36)
-            .y_label_area_size(56)
-            .build_cartesian_2d((10.0..100_000.0).log_scale(), range.log_scale())?;
-        chart
-            .configure_mesh()
-            .x_desc("offered calls a second")
-            .y_desc(label)
-            .x_label_formatter(&f64::to_string)
-            .y_label_formatter(&f64::to_string)
-            .max_light_lines(0)
-            .draw()?;
-        for (number, curve) in curves.iter().enumerate() {
-            let color = Palette99::pick(number).to_rgba();
-            let points = curve.points.iter();
-            let points = points.map(|&(rate, calls, p99)| (rate, if is_throughput { calls } else { p99 }));
-            chart
-                .draw_series(LineSeries::new(points.filter(|(_, y)| *y > 0.0), color.stroke_width(2)))?
-                .label(curve.name)
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], color.stroke_width(2)));
-        }
-        if index == 0 {
-            let mut legend = chart.configure_series_labels();
-            legend.position(SeriesLabelPosition::LowerRight);
-            legend.background_style(WHITE.mix(0.8)).draw()?;
-        }
-    }
-    area.present()?;
-    Ok(())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ mod summary;
 mod table;
 
 pub(crate) use check::{Check, Limit, Verdict};
-pub(crate) use draw::{Curve, distributions, load_curves};
+pub(crate) use draw::distributions;
 pub(crate) use failures::Failures;
 pub(crate) use machine::machine;
 pub(crate) use progress::Progress;

@@ -153,8 +153,8 @@ impl Row {
         statistics::ratio(&variant.values(figure), &base.values(figure))
     }
 
-    /// How each check turned out. The targets are set for loopback, so a row with a round-trip time
-    /// has no verdict.
+    /// How each check turned out. Each target is set for its row's own round-trip time, so with
+    /// `--rtt` there is no verdict.
     #[must_use]
     pub(crate) fn verdicts(&self) -> Vec<Verdict> {
         if self.rtt.is_some() {

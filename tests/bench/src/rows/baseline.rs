@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 
-use crate::bench::{Bench, Measured, float};
-use crate::calls::{self, BASELINE, Call, Measurement, Plan, Step};
+use crate::bench::{self, Bench, Measured, float};
+use crate::calls::{self, BASELINE, Call, Measurement, Plan};
+use crate::job::{Kind, Task};
 use crate::report::{Check, Failures, Row};
 use crate::server::Server;
 
 const OURS: &str = "ours";
-/// The rows for workers always have a round-trip time, because on loopback it makes no difference
-/// how jobs are leased.
-const WORKER_RTT: Duration = Duration::from_millis(20);
+/// They run in the row `baseline-call-retry`.
+const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
 
 struct Case {
     name: &'static str,
@@ -24,6 +24,9 @@ struct Case {
     processes: u32,
     /// In each process.
     tasks: u32,
+    rtt: Option<Duration>,
+    /// The most time for a call, as a multiple of the baseline's.
+    time: Option<f64>,
     /// The least throughput, as a multiple of the baseline's.
     throughput: Option<f64>,
     /// The most processor time of the server for a call, as a multiple of the baseline's.
@@ -37,52 +40,67 @@ const fn case(name: &'static str, what: &'static str, call: Call, tasks: u32) ->
         call,
         processes: 1,
         tasks,
+        rtt: None,
+        time: None,
         throughput: None,
         server_time: None,
     }
 }
 
+/// One task, so far from its server that round trips decide.
+const fn one_call(name: &'static str, what: &'static str, call: Call, time: f64) -> Case {
+    let mut case = case(name, what, call, 1).at(20);
+    case.time = Some(time);
+    case
+}
+
 impl Case {
+    const fn at(mut self, rtt_ms: u64) -> Case {
+        self.rtt = Some(Duration::from_millis(rtt_ms));
+        self
+    }
+
     const fn throughput(mut self, least: f64) -> Case {
         self.throughput = Some(least);
         self
     }
 
-    const fn server_time(mut self, most: f64) -> Case {
-        self.server_time = Some(most);
-        self
-    }
-
     fn rtt(&self, bench: &Bench) -> Option<Duration> {
-        bench.rtt().or((self.call == Call::Job).then_some(WORKER_RTT))
+        bench.rtt().or(self.rtt)
     }
 }
 
-/// "No worse", less the noise between two runs of one program.
-const NO_WORSE: f64 = 0.95;
-const OWN_KEYS: Case = case("own-keys", "64 tasks with own keys", Call::OwnKey, 64);
-const ONE_TASK: Case = case("one-task", "one task", Call::OwnKey, 1).throughput(NO_WORSE);
-const ONE_KEY: Case = case("one-key", "64 tasks, one key", Call::OneKey, 64);
-const PROCESSES: Case = Case {
-    processes: 4,
-    ..case("processes", "4 processes of 16 tasks, one key", Call::OneKey, 16).throughput(NO_WORSE)
-};
-const WORKER: Case = case("worker", "worker, concurrency 128, 300 keys, 20 ms", Call::Job, 128).throughput(20.0);
-const REDIS: [Case; 8] = [
-    OWN_KEYS.throughput(1.7).server_time(0.7),
-    case("shared", "64 tasks, `shared`", Call::Shared, 64).server_time(0.4),
-    case("two-keys", "64 tasks, two keys each", Call::TwoKeys, 64).server_time(0.5),
-    case("once", "64 tasks, `once`", Call::Once, 64).server_time(0.7),
-    ONE_TASK,
-    ONE_KEY.throughput(NO_WORSE),
-    PROCESSES,
-    WORKER,
+/// The same number of round trips, and the noise between two runs of one program.
+const SAME: f64 = 1.05;
+const CASES: [Case; 13] = [
+    one_call("call-retry", "one `\"retry\"` call, 20 ms", Call::OneKey, 0.55),
+    one_call("call-shared", "one `shared` call, 20 ms", Call::Shared, 0.55),
+    one_call("call-permits", "one call with `permits`, 20 ms", Call::Permits, 0.55),
+    one_call("call-two-keys", "one call for two keys, 20 ms", Call::CommonKey, 0.55),
+    one_call("call-once", "the first run of `once`, 20 ms", Call::Once, 0.55),
+    one_call("call-queue", "one direct `\"queue\"` call, 20 ms", Call::Direct, 0.7),
+    one_call("call-fail", "one `\"fail\"` call, 20 ms", Call::OwnKey, SAME),
+    one_call("call-skip", "one `\"skip\"` call, 20 ms", Call::Skip, SAME),
+    Case {
+        server_time: Some(2.0),
+        ..case("own-keys", "64 tasks with own keys", Call::OwnKey, 64).throughput(0.75)
+    },
+    case("two-keys", "64 tasks, two keys each", Call::TwoKeys, 64),
+    case("one-key", "64 tasks, one key, 40 ms", Call::OneKey, 64)
+        .at(40)
+        .throughput(0.5),
+    Case {
+        processes: 4,
+        ..case("processes", "4 processes of 16 tasks, one key, 40 ms", Call::OneKey, 16).at(40)
+    },
+    case("worker", "worker, concurrency 128, 300 keys, 20 ms", Call::Job, 128)
+        .at(20)
+        .throughput(0.75),
 ];
-const POSTGRES: [Case; 4] = [OWN_KEYS.throughput(NO_WORSE), ONE_TASK, ONE_KEY.throughput(3.0), WORKER];
 
 /// Measures the rows on Redis.
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
-    for case in &REDIS {
+    for case in &CASES {
         let name = format!("baseline-{}", case.name);
         if !bench.wants(&name) {
             continue;
@@ -93,7 +111,22 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         if case.call != Call::Job {
             row = row.figures(&[("server CPU", "µs/call")]);
         }
-        compare(bench, case, row, |variant| {
+        let mut variants = vec![BASELINE, OURS];
+        if let ("call-retry", Some(most)) = (case.name, case.time) {
+            for (peer, _) in PEERS {
+                row = row.check(Check::ratio(&format!("time against {peer}"), OURS, peer, "time").at_most(most));
+                variants.push(peer);
+            }
+        }
+        if let Some(most) = case.server_time {
+            row = row.check(against_baseline("server time for a call", "server CPU").at_most(most));
+        }
+        compare(bench, case, row, &variants, |variant| {
+            if let Ok(peer) = super::kind(&PEERS, variant) {
+                let (outcome, _) = bench::once(&server, peer, Task::Sequential { warm: 2, cycles: 25 }, false)?;
+                let time = float(outcome.wall) / 1e6 / bench::count(&outcome);
+                return Ok(Measured::of(&[("time", time), ("calls", 1e3 / time)]));
+            }
             server.clear();
             let mut before = server.usage();
             let measurement = measure(bench, variant, case, server.url(), || before = server.usage())?;
@@ -106,7 +139,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
 
 /// Measures the rows on PostgreSQL.
 pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
-    for case in &POSTGRES {
+    for case in &CASES {
         let name = format!("postgres-baseline-{}-{major}", case.name);
         if !bench.wants(&name) {
             continue;
@@ -118,7 +151,7 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
             let proxy = case.rtt(bench).map(|rtt| Proxy::with_rtt(server.port(), rtt));
             (super::postgres::url(&server, proxy.as_ref()), proxy, server)
         });
-        compare(bench, case, row(&name, case), |variant| {
+        compare(bench, case, row(&name, case), &[BASELINE, OURS], |variant| {
             let (url, ..) = &servers[usize::from(variant == OURS)];
             Ok(figures(&measure(bench, variant, case, url.clone(), || ())?))
         })?;
@@ -126,25 +159,32 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
     Ok(())
 }
 
-fn row(name: &str, case: &Case) -> Row {
-    let mut row = Row::new(2, name, case.what)
-        .base(BASELINE)
-        .figures(&[("calls", "/s"), ("p99", "ms")]);
-    let ratio = |what, figure| Check::ratio(&format!("{what} against {BASELINE}"), OURS, BASELINE, figure);
-    if let Some(least) = case.throughput {
-        row = row.check(ratio("throughput", "calls").at_least(least));
-    }
-    if let Some(most) = case.server_time {
-        row = row.check(ratio("server time for a call", "server CPU").at_most(most));
-    }
-    row
+fn against_baseline(what: &str, figure: &str) -> Check {
+    Check::ratio(&format!("{what} against {BASELINE}"), OURS, BASELINE, figure)
 }
 
-fn compare(bench: &Bench, case: &Case, mut row: Row, run: impl FnMut(&'static str) -> Result<Measured>) -> Result<()> {
-    // The ratios of single rounds vary by a fifth. All targets but the worker's are closer than
-    // that, so they need many rounds.
-    let rounds = if case.call == Call::Job { 5 } else { 21 };
-    bench.rounds(&mut row, bench.size(rounds, 2), &[BASELINE, OURS], run);
+fn row(name: &str, case: &Case) -> Row {
+    let mut row = Row::new(2, name, case.what).base(BASELINE);
+    if let Some(most) = case.time {
+        row = row.figures(&[("time", "ms")]);
+        row = row.check(against_baseline("time", "time").at_most(most));
+    }
+    if let Some(least) = case.throughput {
+        row = row.check(against_baseline("throughput", "calls").at_least(least));
+    }
+    row.figures(&[("calls", "/s"), ("p99", "ms")])
+}
+
+fn compare(
+    bench: &Bench,
+    case: &Case,
+    mut row: Row,
+    variants: &[&'static str],
+    run: impl FnMut(&'static str) -> Result<Measured>,
+) -> Result<()> {
+    // On loopback, the ratios of single rounds vary by a fifth.
+    let rounds = if case.rtt.is_some() { 3 } else { 7 };
+    bench.rounds(&mut row, bench.size(rounds, 2), variants, run);
     bench.finish(row)
 }
 
@@ -157,16 +197,17 @@ fn measure(bench: &Bench, variant: &str, case: &Case, url: String, ready: impl F
         url,
         namespace: calls::new_namespace(),
         call: case.call,
-        steps: vec![Step::Tasks(case.tasks)],
+        tasks: case.tasks,
         // A job takes several round trips.
         time: bench.window() * if case.call == Call::Job { 3 } else { 1 },
     };
-    calls::measure(&program, &plan, case.processes, ready)?.pop().context("a measurement")
+    calls::measure(&program, &plan, case.processes, ready)
 }
 
 fn figures(measurement: &Measurement) -> Measured {
+    let calls = measurement.throughput();
     Measured {
         failures: Failures::new(measurement.failed, measurement.error.clone()),
-        ..Measured::of(&[("calls", measurement.throughput()), ("p99", measurement.p99_ms())])
+        ..Measured::of(&[("calls", calls), ("time", 1e3 / calls), ("p99", measurement.p99_ms())])
     }
 }

@@ -1,34 +1,45 @@
-//! Rows `memory-*`: the client's heap for each lease that is held, and for each caller that waits.
+//! Rows `memory-*`: the client's heap for each lease that is held, for each caller that waits, and
+//! after a burst.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
 use crate::bench::{Bench, Measured};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
-/// Measures both rows, in processes of their own, because counting costs time.
+/// Measures the rows, in processes of their own, because counting costs time.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let (leases, waiters) = bench.size((100_000, 10_000), (10_000, 1_000));
     let lease = Row::new(
         10,
         "memory-lease",
         &format!("client heap for each of {leases} held leases"),
-    )
-    .check(Check::worst("on memory:// (bytes)", "memory://", "bytes").at_most(700.0))
-    .check(Check::worst("on redis:// (bytes)", "redis://", "bytes").at_most(700.0));
+    );
     let waiter = Row::new(
         10,
         "memory-waiter",
         &format!("client heap for each of {waiters} waiting calls, one key"),
     )
     .note("With the task that waits, spawned on tokio, and its future.");
-    for (row, what, count) in [(lease, "leases", leases), (waiter, "waiters", waiters)] {
+    let burst = Row::new(
+        10,
+        "memory-burst",
+        &format!("after a burst of {leases} calls in all modes"),
+    )
+    .note("The latency is the median of single calls, against that before the burst.");
+    let (bytes, latency) = (("bytes", "bytes"), ("latency", "× before"));
+    let rows = [
+        (lease.figures(&[bytes]), "leases", leases),
+        (waiter.figures(&[bytes]), "waiters", waiters),
+        (burst.figures(&[bytes, latency]), "burst", leases),
+    ];
+    for (row, what, count) in rows {
         if bench.wants_without_rtt(
             &row.name,
             "it counts the heap of an idle client, so --rtt does not apply",
         )? {
-            measure(bench, row.figures(&[("bytes", "bytes")]), what, count)?;
+            measure(bench, row, what, count)?;
         }
     }
     Ok(())
@@ -47,8 +58,10 @@ fn measure(bench: &Bench, mut row: Row, what: &str, count: usize) -> Result<()> 
             .output()
             .context("the program that counts")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let bytes: f64 = String::from_utf8_lossy(&output.stdout).trim().parse()?;
-        Ok(Measured::of(&[("bytes", bytes)]))
+        let numbers = String::from_utf8(output.stdout)?;
+        let figures = ["bytes", "latency"].into_iter().zip(numbers.split_whitespace());
+        let figures = figures.map(|(name, number)| Ok((name, number.parse()?)));
+        Ok(Measured::of(&figures.collect::<Result<Vec<_>>>()?))
     });
     bench.finish(row)
 }

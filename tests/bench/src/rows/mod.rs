@@ -6,7 +6,6 @@ mod expiry;
 mod future_size;
 mod handoff;
 mod in_process;
-mod load;
 mod memory;
 mod one_key;
 pub(crate) mod postgres;
@@ -23,7 +22,6 @@ pub(crate) use uncontended::own_keys;
 /// Measures the rows that run once, however many servers there are.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     baseline::redis(bench)?;
-    load::redis(bench)?;
     uncontended::run(bench)?;
     uncontended::with_metrics(bench)?;
     one_key::run(bench)?;

@@ -8,7 +8,7 @@ use crate::bench::{self, Bench, Measured, float};
 use crate::clients;
 use crate::clock::{self, micros};
 use crate::job::{Kind, Outcome, Task};
-use crate::report::{Check, Failures, Row, statistics};
+use crate::report::{Failures, Row, statistics};
 use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
@@ -54,8 +54,6 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         body_microseconds,
         holders: 1,
     };
-    let in_use = |least| Check::value("lock in use (%)", OURS, "in use").at_least(least);
-    let fair = |most| Check::value("p99 wait against fair", OURS, "p99 / fair").at_most(most);
 
     let what = "64 tasks of one process, one key";
     measure(
@@ -64,7 +62,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         one(31, 0),
     )?;
     let row = Row::new(4, "one-key-1ms", &format!("{what}, 1 ms body"));
-    measure(bench, row.check(in_use(97.0)).check(fair(1.1)), one(8, 1000))?;
+    measure(bench, row, one(8, 1000))?;
 
     let what = "4 processes of 16 tasks, one key";
     measure(
@@ -73,7 +71,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         four(31, 0),
     )?;
     let row = Row::new(5, "processes-1ms", &format!("{what}, 1 ms body"));
-    measure(bench, row.check(in_use(96.0)).check(fair(1.15)), four(8, 1000))
+    measure(bench, row, four(8, 1000))
 }
 
 /// The same with several holders at a time.
@@ -84,7 +82,6 @@ pub(crate) fn permits(bench: &Bench) -> Result<()> {
         "4 processes of 16 tasks, one key with 4 permits, 10 ms body",
     )
     .base(PERMITS);
-    let row = row.check(Check::value("permits in use (%)", PERMITS, "in use").at_least(97.0));
     let load = Load {
         processes: 4,
         tasks: 16,

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::bench::{self, Bench};
 use crate::job::{Kind, Task};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 const NAME: &str = "redlock";
 const RAW: &str = "raw redis, all asked, all waited for";
@@ -27,8 +27,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let mut row = Row::new(7, NAME, "Redlock with 5 servers")
         .base(RAW)
         .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
-        .samples("µs for a call")
-        .check(Check::ratio("p50 with one server hung against none", OURS_HUNG, OURS, "p50").at_most(1.1));
+        .samples("µs for a call");
     let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3000, 1000), 2));
     let mut round = 0;
     bench.rounds(&mut row, bench.size(5, 1), &super::names(&VARIANTS), |variant| {

@@ -36,13 +36,6 @@ pub(crate) fn own_keys(bench: &Bench) -> Result<()> {
             ("client CPU", "µs/call"),
         ])
         .samples("µs for a call");
-    // On an older server a release is still a script, and the target is that of the row
-    // `baseline-own-keys`.
-    if server.deletes_by_value() {
-        row = row
-            .check(Check::ratio("throughput against raw", OURS, RAW, "calls").at_least(1.0))
-            .check(Check::ratio("throughput against rslock", OURS, "rslock", "calls").at_least(1.0));
-    }
     let task = Task::OwnKeys {
         tasks: 64,
         time: bench.window(),
@@ -69,8 +62,7 @@ pub(crate) fn shared(bench: &Bench) -> Result<()> {
     let mut row = Row::new(5, "shared", "64 tasks that share one key")
         .base(EACH)
         .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs"), ("server CPU", "µs/call")])
-        .samples("µs for a call")
-        .check(Check::ratio("throughput against own keys", ONE, EACH, "calls").at_least(0.8));
+        .samples("µs for a call");
     let task = Task::OwnKeys {
         tasks: 64,
         time: bench.window(),

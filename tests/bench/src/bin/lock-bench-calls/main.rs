@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
-use self::protocol::{Call, Measurement, Plan, Step};
+use self::protocol::{Call, Measurement, Plan};
 
 const JOB_KEYS: u64 = 300;
-/// More than a worker runs in one step at 20 ms.
+/// More than a worker runs in one round at 20 ms.
 const JOBS_PER_KEY: u64 = 40;
 const WORKER_WARM_UP: Duration = Duration::from_millis(500);
 
@@ -26,7 +26,12 @@ async fn own_key(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "one", ttl = "10s", on_conflict = "retry", wait = "1s")]
+#[distributed_lock(key = "own:<id>", ttl = "10s", on_conflict = "skip")]
+async fn skip(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "one", ttl = "10s", on_conflict = "retry", wait = "10s")]
 async fn one_key() -> Result<(), LockError> {
     Ok(())
 }
@@ -85,16 +90,11 @@ async fn run() -> Result<()> {
     println!("\"ready\"");
     read_line()?;
 
-    let mut measurements = Vec::new();
-    for step in plan.steps {
-        measurements.push(match (plan.call, step) {
-            (Call::Job, Step::Tasks(concurrency)) => work(&locks, concurrency, plan.time).await?,
-            (Call::Job, Step::Rate(_)) => anyhow::bail!("a worker has a concurrency, not a rate"),
-            (call, Step::Tasks(tasks)) => closed_loop(call, tasks, plan.time).await,
-            (call, Step::Rate(rate)) => open_loop(call, rate, plan.time).await,
-        });
-    }
-    println!("{}", serde_json::to_string(&measurements)?);
+    let measurement = match plan.call {
+        Call::Job => work(&locks, plan.tasks, plan.time).await?,
+        call => closed_loop(call, plan.tasks, plan.time).await,
+    };
+    println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
 }
 
@@ -102,18 +102,18 @@ fn read_line() -> Result<String> {
     Ok(std::io::stdin().lines().next().context("the driver has gone")??)
 }
 
-/// Returns the time from `start` to the end of the call.
-async fn timed(call: Call, id: u64, start: Instant) -> Result<Duration, LockError> {
+async fn timed(call: Call, id: u64) -> Result<Duration, LockError> {
+    let start = Instant::now();
     match call {
         Call::OwnKey => own_key(id).await?,
         Call::OneKey => one_key().await?,
         Call::Permits => permits().await?,
         Call::Shared => shared(id).await?,
-        Call::SharedOneKey => shared(0).await?,
+        Call::Skip => skip(id).await?,
         Call::TwoKeys => two_keys(id).await?,
         Call::CommonKey => common_key(id).await?,
         Call::Once => drop(once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await?),
-        Call::Job => job(id).await?,
+        Call::Direct | Call::Job => job(id).await?,
     }
     Ok(start.elapsed())
 }
@@ -123,26 +123,12 @@ async fn closed_loop(call: Call, tasks: u32, time: Duration) -> Measurement {
     let task = |id: u32| async move {
         let mut results = Vec::new();
         while start.elapsed() < time {
-            results.push(timed(call, id.into(), Instant::now()).await);
+            results.push(timed(call, id.into()).await);
         }
         results
     };
     let results = (0..tasks).map(task).collect::<JoinSet<_>>().join_all().await;
     summarize(start.elapsed(), results.into_iter().flatten())
-}
-
-async fn open_loop(call: Call, rate: u32, time: Duration) -> Measurement {
-    let start = Instant::now();
-    let mut calls = JoinSet::new();
-    let offsets = (0..).map(|index| Duration::from_secs(index) / rate);
-    for due in offsets.take_while(|offset| *offset < time).map(|offset| start + offset) {
-        if due > Instant::now() {
-            sleep_until(due).await;
-        }
-        calls.spawn(timed(call, NEXT_ID.fetch_add(1, Ordering::Relaxed), due));
-    }
-    let results = calls.join_all().await;
-    summarize(start.elapsed().max(time), results.into_iter())
 }
 
 fn summarize(elapsed: Duration, results: impl Iterator<Item = Result<Duration, LockError>>) -> Measurement {
@@ -182,7 +168,7 @@ async fn enqueue(locks: &LockManager) -> Result<()> {
     Ok(keys.join_all().await.into_iter().collect::<Result<(), _>>()?)
 }
 
-/// Counts while the worker is in its steady state, as the other steps do: after a warm-up, and
+/// Counts while the worker is in its steady state, as for the other calls: after a warm-up, and
 /// before the stop.
 async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<Measurement> {
     let (mut completed, mut elapsed) = (0, Duration::ZERO);

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What one process does. It answers with one [`Measurement`] for each step.
+/// What one process does. It answers with a [`Measurement`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) url: String,
     pub(crate) namespace: String,
     pub(crate) call: Call,
-    pub(crate) steps: Vec<Step>,
-    /// How long each step starts calls.
+    /// How many tasks call, each again when its call has ended. For a worker, its concurrency.
+    pub(crate) tasks: u32,
+    /// For how long they start calls.
     pub(crate) time: Duration,
 }
 
@@ -26,8 +27,10 @@ pub(crate) enum Call {
     Permits,
     /// Each caller reads its own key.
     Shared,
-    /// All callers read one key.
-    SharedOneKey,
+    /// As `OwnKey`, with `on_conflict = "skip"`.
+    Skip,
+    /// As `OwnKey`, with `on_conflict = "queue"`.
+    Direct,
     /// Each caller has two keys of its own.
     TwoKeys,
     /// Each caller has a key of its own, and one that all have in common.
@@ -38,23 +41,14 @@ pub(crate) enum Call {
     Job,
 }
 
-/// How calls arrive.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum Step {
-    /// A closed loop: so many tasks, each of which calls again when its call has ended.
-    Tasks(u32),
-    /// An open loop: so many calls a second, whether or not earlier ones have ended.
-    Rate(u32),
-}
-
-/// The result of one step.
+/// The result of a plan.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Measurement {
     /// Calls that succeeded, up to the end of the last one.
     pub(crate) completed: u64,
     /// From the start of the first call to the end of the last one.
     pub(crate) elapsed: Duration,
-    /// Of the calls that succeeded. In an open loop a call's time starts when it was due.
+    /// Of the calls that succeeded.
     pub(crate) p99: Option<Duration>,
     pub(crate) failed: u64,
     /// The error of one failed call.

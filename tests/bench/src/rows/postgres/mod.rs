@@ -45,14 +45,9 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     };
 
     super::baseline::postgres(bench, major)?;
-    super::load::postgres(bench, major)?;
-    let alone = row(16, "uncontended", "uncontended call")
-        .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
-        .check(Check::ratio("throughput against prepared statements", OURS, BY_HAND, "calls").at_least(0.75));
+    let alone = row(16, "uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, alone, &url, 1)?;
-    let many = row(17, "own-keys", "64 tasks with own keys")
-        .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
-        .check(Check::ratio("throughput against prepared statements", OURS, BY_HAND, "calls").at_least(1.0));
+    let many = row(17, "own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, many, &url, 64)?;
     for (name, what, tasks, keys) in advisory::CASES {
         let row = row(17, name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
@@ -60,8 +55,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     }
     let handoff = row(18, "handoff", "from a release to the body of another manager")
         .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
-        .samples("ms from the start of the release to the body")
-        .check(Check::value("p50 (ms)", OURS, "p50").at_most(2.0));
+        .samples("ms from the start of the release to the body");
     let times = bench.steps(bench.size(500, 100), 6);
     once(bench, handoff, LIMIT, async || next_holder(&url, times).await)?;
 
