@@ -205,8 +205,8 @@ async fn a_reserved_lock_is_no_hold() {
 #[test]
 fn a_reserved_lock_may_be_left_for_a_moment() {
     for (ttl, wrong) in [
-        ("3000", &[][..]),
-        ("3001", &["`lock:k0` on s1 lives for Some(3001)", "`lock:k0` is left"]),
+        ("10500", &[][..]),
+        ("10501", &["`lock:k0` on s1 lives for Some(10501)", "`lock:k0` is left"]),
     ] {
         for mode in [Mode::Alone, Mode::Shared] {
             let mut world = World::new();

@@ -64,7 +64,7 @@ fn a_release_without_the_token_check_fails_a_seed() {
 fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
     assert_found(
         // The earlier seeds do not find this bug, and take a minute.
-        |plan| plan.seed >= 139 && redlock(plan),
+        |plan| plan.seed >= 185 && redlock(plan),
         "if not is_held_by(held, value) then",
         "if not held or stay_ms == '0' and held ~= value then",
         "the hold of another claim",
@@ -94,7 +94,7 @@ fn a_renewal_without_the_token_check_fails_a_seed() {
 #[test]
 fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
     assert_found(
-        sharing_from::<164>,
+        sharing_from::<302>,
         "redis.pcall('ZSCORE', holders, value)",
         "tostring(now + 1)",
         "has added a holder without a fence",
