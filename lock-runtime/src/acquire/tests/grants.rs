@@ -83,3 +83,19 @@ async fn a_lease_is_handed_off_only_to_a_call_with_the_same_options() {
         assert_eq!(fences_of(&[usual, other], ms(10)).await, [100, 200]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lease_is_not_handed_off() {
+    let grant = |first| {
+        let first = Fence::from(first);
+        Acquired::granted(Fences { first, count: 2 })
+    };
+    let replies = [BUSY, grant(100), grant(200)].map(|reply| (AT_ONCE, Ok(reply)));
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let call = async || {
+        let lease = acquire(&manager, &waiting(LONG)).await.unwrap();
+        lease.inner().mark_lost(crate::LostReason::Missing);
+        lease.inner().fence.get()
+    };
+    assert_eq!(tokio::join!(biased; call(), call()), (100, 200));
+}
