@@ -225,8 +225,9 @@ impl Observer {
         for (index, server) in servers.iter().enumerate() {
             for (name, value, left) in server.keys(now) {
                 let is_wrong = if let Some(lock) = lock_of_holders(name) {
-                    // The holders of a lock are judged with the lock.
-                    server.holders(&lock, now).is_empty()
+                    // The holders of a lock are judged with the lock. If a clock goes back, a set
+                    // that had expired unnoticed exists again.
+                    server.holders(&lock, now).is_empty() && (left.is_none() || !self.allowance.is_beyond())
                 } else if is_lock(name) && value.is_some_and(is_reserved) {
                     left.is_none_or(|left| left > RESERVED_MS)
                 } else if is_lock(name) {
