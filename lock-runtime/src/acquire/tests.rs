@@ -296,10 +296,9 @@ async fn a_waiter_that_misses_its_lease_goes_behind_the_waiters_of_other_process
     assert!(call.as_mut().now_or_never().is_none());
     sleep(ms(200)).await;
     call.await.unwrap();
-    assert_eq!(
-        backend.parameters.lock().unwrap().last().unwrap().waited,
-        Duration::ZERO
-    );
+    let requests = backend.parameters.lock().unwrap();
+    let waited: Vec<_> = requests.iter().map(|request| request.waited).collect();
+    assert_eq!(waited, [Duration::ZERO; 2]);
 }
 
 #[tokio::test(start_paused = true)]
