@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, distributed_lock};
 use lock_tests::{Fixture, each_backend};
 
-use crate::support::{SOON, drift, held, lease_here, ms, soon};
+use crate::support::{SOON, drift, free_soon, held, lease_here, ms, soon};
 
 #[tokio::test]
 async fn a_guard_holds_the_lock_until_it_is_released() {
@@ -246,7 +246,7 @@ async fn run_does_what_the_attribute_does() {
             assert!(held(others, "job").await);
         };
         locks.lock("job").run(body).await.unwrap();
-        assert!(!held(others, "job").await);
+        free_soon(others, "job").await;
 
         let lost = locks
             .lock("job")

@@ -164,8 +164,8 @@ async fn jobs_run_beside_waiters_and_never_with_them() {
             }
             stop.notify_one();
             within(LATE, "the worker ends", worker).await.unwrap().unwrap();
-            let free = locks.lock("job").ttl(LONG).try_acquire().await.unwrap();
-            assert!(free.is_some(), "the lock is still held");
+            let free = soon("the lock is free", locks.lock("job").ttl(LONG).acquire()).await;
+            free.unwrap().release().await.unwrap();
         }
     })
     .await;

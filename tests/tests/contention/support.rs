@@ -113,7 +113,7 @@ pub(crate) async fn manager(fixture: &Fixture, hand_off: bool) -> LockManager {
 
 /// Uses the lock once and says which keys that leaves: the fencing counter.
 pub(crate) async fn helper_keys(server: &RedisServer, locks: &LockManager) -> Vec<String> {
-    locks.lock("job").run(async {}).await.unwrap();
+    hold(locks).await.release().await.unwrap();
     let keys = server.keys();
     assert!(keys.len() <= 1, "{keys:?}");
     keys

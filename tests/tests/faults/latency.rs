@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, spawn, until_renewed};
+use lock_tests::{Proxy, RedisServer, eventually, spawn, until_renewed};
 
 use crate::support::{LATE, LONG};
 
@@ -33,9 +33,10 @@ async fn a_release_is_one_round_trip() {
 
 #[tokio::test]
 async fn an_uncontended_call_sends_nothing_but_an_acquire_and_a_release() {
-    let (_server, proxy, manager) = far_away().await;
+    let (server, proxy, manager) = far_away().await;
     let before = proxy.requests_with("");
     manager.lock("job").ttl(LONG).run(async {}).await.unwrap();
+    eventually("the release has arrived", LATE, async || !server.exists("lock:job")).await;
     assert_eq!(proxy.requests_with("") - before, 2);
 }
 

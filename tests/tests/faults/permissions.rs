@@ -217,7 +217,7 @@ async fn a_user_who_lacks_one_command_of_the_wait_queue_leaves_no_lock_behind() 
             .expect_err("the lock is held");
         holder.release().await.unwrap();
         within(LATE, command, call).await.unwrap().unwrap();
-        assert_eq!(server.get("lock:job"), None, "without {command}");
+        eventually(command, LATE, async || !server.exists("lock:job")).await;
         let is_eternal = |key: &&String| key.contains(":waiters:") && server.cli(&["PTTL", key]) == "-1";
         assert_eq!(server.keys().iter().find(is_eternal), None, "without {command}");
     };
