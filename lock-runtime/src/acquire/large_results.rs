@@ -1,8 +1,8 @@
 //! Fetches a large cached result once for all calls of this process that want it. All requests
 //! share one connection, so a copy for each call would delay the calls for other keys.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::Acquirer;
 use super::request::Request;
@@ -15,21 +15,34 @@ use crate::mutex::Mutex;
 /// that such a request got, and when it was sent.
 type Fetch = tokio::sync::Mutex<Option<(BootInstant, Arc<str>)>>;
 
+/// The fetches of the keys that have a request in flight, each with the number of its requests.
 #[derive(Default)]
-pub(super) struct LargeResults(Mutex<HashMap<String, Weak<Fetch>>>);
+pub(super) struct LargeResults(pub(super) Mutex<BTreeMap<String, (Arc<Fetch>, usize)>>);
+
+/// One request's share in the fetch of a key.
+struct Share<'a> {
+    results: &'a LargeResults,
+    name: &'a str,
+    fetch: Arc<Fetch>,
+}
 
 impl LargeResults {
-    fn fetch(&self, name: &str) -> Arc<Fetch> {
+    fn share<'a>(&'a self, name: &'a str) -> Share<'a> {
         let mut by_name = self.0.lock();
-        if by_name.len() == by_name.capacity() {
-            by_name.retain(|_, fetch| fetch.strong_count() > 0);
-            let len = by_name.len();
-            by_name.shrink_to(len * 2);
-            by_name.reserve(len);
+        let (fetch, requests) = by_name.entry(name.to_owned()).or_default();
+        *requests += 1;
+        let (results, fetch) = (self, Arc::clone(fetch));
+        Share { results, name, fetch }
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        let mut by_name = self.results.0.lock();
+        match by_name.get_mut(self.name) {
+            Some((_, requests @ 2..)) => *requests -= 1,
+            _ => drop(by_name.remove(self.name)),
         }
-        let fetch = by_name.get(name).and_then(Weak::upgrade).unwrap_or_default();
-        by_name.insert(name.to_owned(), Arc::downgrade(&fetch));
-        fetch
     }
 }
 
@@ -37,10 +50,8 @@ impl Acquirer {
     /// Sends the request of a call with `once`. Never returns `Cached(None)`.
     pub(super) async fn acquire_or_share_result(&self, request: &Request) -> BackendResult<Acquired> {
         let (backend, claim, clock) = (&self.context().backend, &request.claim, self.clock());
-        let (fetch, deadline) = (
-            self.large_results.fetch(claim.name()),
-            Deadline::after(self.background(), request.timeout),
-        );
+        let Share { fetch, .. } = &self.large_results.share(claim.name());
+        let deadline = Deadline::after(self.background(), request.timeout);
         let began = clock.now().minus(request.acquire.waited);
         let mut last = match fetch.try_lock() {
             Ok(last) => last,

@@ -179,8 +179,7 @@ impl Queues {
             queue.calls.remove(&id);
             match queue.calls.first().copied() {
                 None => drop(self.by_name.remove(&old)),
-                Some(first) if first > id => self.notify(first),
-                Some(_) => {}
+                Some(first) => self.notify(first),
             }
         }
         if let Some(name) = name {
@@ -197,7 +196,7 @@ impl Queues {
             let waiter = self.waiters.get(other);
             waiter.is_some_and(|waiter| waiter.is_idle() && waiter.claim.keys.contain(&name.lock))
         };
-        let younger = old.into_iter().flat_map(|old| old.calls.range(id + 1..));
+        let younger = old.into_iter().flat_map(|old| old.calls.range(id..));
         let followers: Vec<_> = younger.filter(follows).copied().collect();
         for call in followers.into_iter().chain([id]) {
             self.move_to(call, Some(name.clone()));
