@@ -1,9 +1,14 @@
 //! Tests when and how long an acquire is retried, and what is released after it, on the test's own
 //! clock.
 
+mod circuit_breaker;
 mod grants;
+#[cfg(feature = "once")]
+mod large_results;
+mod multi_key;
 mod waiting;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -11,12 +16,12 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Refusal};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Refusal, Released};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::manager::ManagerInner;
-use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, failed, ms, unknown, unsent};
+use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, failed, lease, ms, unknown, unsent};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 
 /// Longer than every background retry.
@@ -37,12 +42,32 @@ fn waiting(wait: Duration) -> CallOptions {
 }
 
 async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseHandle, LockError> {
-    let key = Key::from("k");
-    let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
-    match manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await? {
+    acquire_all(manager, "k", options).await
+}
+
+/// Each letter of `keys` is a key.
+async fn acquire_all(manager: &Arc<ManagerInner>, keys: &str, options: &CallOptions) -> Result<LeaseHandle, LockError> {
+    let keys = Keys::from(keys.chars().map(|key| Key::from(key.to_string())).collect::<Vec<_>>());
+    let options = ResolvedOptions::new(options, DEFAULT_TTL, None, keys.first()).unwrap();
+    match manager.acquirer(keys.first()).unwrap().acquire(&keys, &options).await? {
         Acquisition::Lease(lease) => Ok(lease),
         Acquisition::Cached(record) => panic!("{record}"),
     }
+}
+
+/// Returns a lease on `k`, without a request.
+fn holding(manager: &ManagerInner, options: &CallOptions) -> LeaseHandle {
+    LeaseHandle::new(lease(manager, options), active_leases(manager))
+}
+
+/// Returns how many owner tokens the acquires have used.
+fn count_claims(backend: &MockBackend) -> usize {
+    let token = |request| match request {
+        Request::Acquire(value) => Some(crate::holder::token_of(&value).to_owned()),
+        Request::Release(_) => None,
+    };
+    let tokens: BTreeSet<_> = backend.requests().into_iter().filter_map(token).collect();
+    tokens.len()
 }
 
 /// Makes one call. Returns its result, its duration, and when its requests were sent, in
@@ -322,11 +347,28 @@ async fn a_wait_that_ends_with_a_split_vote_is_a_conflict_if_the_lock_was_held_m
     for (first, is_conflict) in [(Ok(BUSY), true), (split(), false)] {
         let replies = std::iter::once(first).chain(std::iter::repeat_with(split).take(100));
         let backend = MockBackend::default().acquires(replies.map(|reply| (ms(40), reply)));
-        let error = call(backend, &waiting(ms(2_000))).await.0.unwrap_err();
+        let (outcome, took, _) = call(backend, &waiting(ms(2_000))).await;
+        assert!(took >= ms(2_000), "{took:?}");
+        let error = outcome.unwrap_err();
         assert_eq!(
             (error.is_conflict(), error.is_unavailable()),
             (is_conflict, !is_conflict)
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_refused_during_a_release_of_its_manager_asks_again_after_it() {
+    // It waits for 700 ms, or for two round trips.
+    for (latency, release_takes, sent_again) in [(10, 300, 300), (10, 1_000, 710), (400, 2_000, 1_200)] {
+        let (backend, manager) = MockBackend::default()
+            .acquires([BUSY, granted()].map(|reply| (ms(latency), Ok(reply))))
+            .releases([(ms(release_takes), Ok(Released::Done))])
+            .manager();
+        let began = Instant::now();
+        drop(holding(&manager, &CallOptions::fail()));
+        let _lease = acquire(&manager, &CallOptions::fail()).await.unwrap();
+        assert_eq!(backend.acquired(began), [0, sent_again]);
     }
 }
 

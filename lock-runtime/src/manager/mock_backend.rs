@@ -35,7 +35,12 @@ pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
+    /// The replies to the circuit breaker's probes.
+    probes: Mutex<VecDeque<Reply<Acquired>>>,
+    pub(crate) probed_at: Mutex<Vec<Instant>>,
     pub(crate) has_wait_queues: bool,
+    /// Each request as a verb and a key.
+    log: Mutex<Vec<(Instant, String)>>,
     requests: Mutex<Vec<(Instant, Request)>>,
     /// The parameters of each acquire request so far.
     pub(crate) parameters: Mutex<Vec<AcquireRequest>>,
@@ -89,6 +94,11 @@ impl MockBackend {
         self
     }
 
+    pub(crate) fn probes(self, replies: impl IntoIterator<Item = Reply<Acquired>>) -> Self {
+        self.probes.lock().unwrap().extend(replies);
+        self
+    }
+
     /// Makes a manager with this backend, on the runtime and the clock of the test.
     pub(crate) fn manager(self) -> (Arc<Self>, Arc<ManagerInner>) {
         // Seed the jitter, or tests that add up delays would be flaky.
@@ -106,6 +116,22 @@ impl MockBackend {
     /// Returns when the releases were sent, in milliseconds after `began`, rounded down to tens.
     pub(crate) fn released(&self, began: Instant) -> Vec<u128> {
         self.times(began, |request| matches!(request, Request::Release(_)))
+    }
+
+    /// Returns the requests as text, such as `0: acquire a, acquire b; 10: release a`. Times are in
+    /// milliseconds after `began`.
+    pub(crate) fn timeline(&self, began: Instant) -> String {
+        let log = self.log.lock().unwrap();
+        let instants = log.chunk_by(|one, next| one.0 == next.0).map(|requests| {
+            let texts: Vec<_> = requests.iter().map(|(_, text)| text.as_str()).collect();
+            format!("{}: {}", (requests[0].0 - began).as_millis(), texts.join(", "))
+        });
+        instants.collect::<Vec<_>>().join("; ")
+    }
+
+    fn log(&self, verb: &str, claim: &Claim) {
+        let text = format!("{verb} {}", claim.name());
+        self.log.lock().unwrap().push((Instant::now(), text));
     }
 
     pub(crate) fn requests(&self) -> Vec<Request> {
@@ -155,8 +181,10 @@ pub(crate) fn unwatched(manager: &ManagerInner, options: &CallOptions) -> Arc<Le
     let clock = active_leases(manager).background.clock;
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &Key::from("k")).unwrap();
     let now = clock.now();
+    let mut claim = claim("token");
+    claim.value.mode = options.mode;
     let new = NewLease {
-        claim: claim("token"),
+        claim,
         fence: Fence::from(1),
         deadline: deadline(now, options.lease.ttl),
         next_renewal: next_renewal(now, &options.lease),
@@ -210,14 +238,21 @@ impl Backend for MockBackend {
         request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired> {
-        // The scripted replies are for the test's calls, so the circuit breaker's probes get none.
         if claim.key().as_str().starts_with(crate::key::RESERVED_PREFIX) {
-            return Box::pin(reply(None, timeout));
+            self.probed_at.lock().unwrap().push(Instant::now());
+            return Box::pin(reply(self.probes.lock().unwrap().pop_front(), timeout));
         }
+        let only_looks = request.queue.is_some_and(|queue| queue.only_looks);
+        self.log(if only_looks { "look" } else { "acquire" }, claim);
         self.record(Request::Acquire(claim.value.text()));
         self.parameters.lock().unwrap().push(*request);
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
+    }
+
+    fn raise_fence<'a>(&'a self, step: &'a Claim, _: Fence, _: Duration, _: Duration) -> BackendFuture<'a, ()> {
+        self.log("raise", step);
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn renew<'a>(
@@ -234,10 +269,13 @@ impl Backend for MockBackend {
         })
     }
 
-    fn release<'a>(&'a self, _claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {
+    fn release<'a>(&'a self, claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {
+        let has_successor = release.successor.is_some();
+        self.log(if has_successor { "pass on" } else { "release" }, claim);
         self.record(Request::Release(release.after));
         let scripted = self.releases.lock().unwrap().pop_front();
-        Box::pin(reply(scripted, Duration::from_secs(1)))
+        let timeout = scripted.as_ref().map_or(Duration::from_secs(1), |(delay, _)| *delay);
+        Box::pin(reply(scripted, timeout))
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
@@ -245,7 +283,8 @@ impl Backend for MockBackend {
         Some(self.data_loss.subscribe())
     }
 
-    fn subscribe(&self, _to: SubscribeTo<'_>) -> Box<dyn Subscription> {
+    fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
+        assert_eq!(matches!(to, SubscribeTo::Grant(_)), self.has_wait_queues);
         Box::new(Scripted(Arc::clone(&self.notification)))
     }
 }

@@ -106,6 +106,22 @@ fn a_campaign_needs_no_runtime() {
     lock_tests::eventually_blocking("the release", SOON, || !held_blocking(&locks, "controller"));
 }
 
+#[tokio::test]
+async fn a_leader_with_one_permit_excludes_calls_with_more() {
+    let locks = LockManager::in_memory();
+    let leadership = locks.lock("controller").permits(1).campaign().unwrap();
+    assert!(soon("an election", leadership.changed()).await);
+    assert!(
+        locks
+            .lock("controller")
+            .permits(2)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+}
+
 #[test]
 fn a_bad_key_or_option_is_an_error_of_campaign_itself() {
     let locks = LockManager::in_memory();

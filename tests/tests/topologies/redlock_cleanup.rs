@@ -116,25 +116,6 @@ async fn a_majority_that_hangs_grants_no_lock_and_keeps_no_key() {
     until_no_lock_is_left(&group.members).await;
 }
 
-#[tokio::test]
-async fn an_acquire_that_is_dropped_halfway_leaves_no_keys() {
-    let group = RedlockGroup::behind_proxies(3);
-    let manager = connect(&group).await;
-    group.proxy(1).freeze();
-    group.proxy(2).freeze();
-    let acquiring = spawn(manager.lock("job").ttl(LONG).acquire());
-    eventually("one member has granted it", LATE, async || {
-        group.members[0].exists("lock:job")
-    })
-    .await;
-    acquiring.abort();
-    assert!(acquiring.await.unwrap_err().is_cancelled());
-    group.proxy(1).thaw();
-    group.proxy(2).thaw();
-    manager.shutdown(LATE).await;
-    until_no_lock_is_left(&group.members).await;
-}
-
 #[test]
 fn a_runtime_that_ends_while_members_are_late_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(5);

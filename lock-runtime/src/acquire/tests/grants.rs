@@ -99,3 +99,48 @@ async fn a_lost_lease_is_not_handed_off() {
     };
     assert_eq!(tokio::join!(biased; call(), call()), (100, 200));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_by_message_is_used_only_if_it_follows_the_last_request_and_half_of_it_is_left() {
+    for (request_number, delay, fence) in [(1, 199, 100), (1, 200, 7), (2, 199, 7)] {
+        let mut backend = MockBackend::default().acquires([BUSY, BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply))));
+        backend.has_wait_queues = true;
+        let (backend, manager) = backend.manager();
+        let grant = Notification::Granted {
+            fence: Fence::from(100),
+            request_number,
+        };
+        *backend.notification.lock().unwrap() = Some((Instant::now() + ms(delay), grant));
+        let lease = acquire(&manager, &waiting(LONG).ttl(ms(400))).await.unwrap();
+        assert_eq!(lease.inner().fence.get(), fence);
+        assert!(lease.inner().claim.is_contended, "its release must look for waiters");
+    }
+}
+
+/// A backend that grants the tokens 100 and 101 after `delay`, and then 7.
+fn granting_two(delay: Duration) -> (Arc<MockBackend>, Arc<ManagerInner>) {
+    let first = Fence::from(100);
+    let two = Acquired::granted(Fences { first, count: 2 });
+    let replies = [(AT_ONCE, BUSY), (delay, two), (AT_ONCE, granted())];
+    let replies = replies.map(|(delay, reply)| (delay, Ok(reply)));
+    MockBackend::default().acquires(replies).manager()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_is_handed_off_only_with_a_quarter_of_its_ttl_left() {
+    // A ttl of 400 ms minus the clock drift is 394 ms.
+    for (delay, fence) in [(294, 101), (295, 7)] {
+        let ((_backend, manager), options) = (granting_two(ms(delay)), waiting(LONG).ttl(ms(400)));
+        let call = async || acquire(&manager, &options).await.unwrap().inner().fence.get();
+        assert_eq!(tokio::join!(biased; call(), call()), (100, fence));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_was_handed_off_is_renewed_within_a_quarter_of_what_is_left() {
+    let ((backend, manager), options) = (granting_two(AT_ONCE), waiting(LONG).ttl(ms(4_000)));
+    let first = async { drop(acquire(&manager, &options).await) };
+    let ((), _lease) = tokio::join!(biased; first, acquire(&manager, &options));
+    sleep(ms(1_000)).await;
+    assert_eq!(backend.renewed_at.lock().unwrap().len(), 1);
+}

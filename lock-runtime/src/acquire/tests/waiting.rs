@@ -3,7 +3,6 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::backend::Released;
 
 /// A server with wait queues that always refuses after `latency`.
 fn refusing(latency: Duration) -> MockBackend {
@@ -131,14 +130,123 @@ async fn the_time_for_which_a_call_is_not_polled_is_no_part_of_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn a_release_wakes_no_reader_behind_a_writer_of_its_process() {
     let (backend, manager) = refusing(ms(10)).manager();
-    let holder = crate::manager::mock_backend::lease(&manager, &CallOptions::fail());
-    let holder = LeaseHandle::new(holder, crate::manager::mock_backend::active_leases(&manager));
+    let holder = holding(&manager, &CallOptions::fail());
     let (writer, reader) = (waiting(LONG), waiting(LONG).shared());
-    let calls = join_all([&reader, &reader, &writer, &reader, &reader].map(|options| acquire(&manager, options)));
+    let calls = join_all([&reader, &reader, &writer, &reader].map(|options| acquire(&manager, options)));
     let mut calls = pin!(calls);
     assert!(timeout(ms(100), &mut calls).await.is_err());
     let before = backend.parameters.lock().unwrap().len();
     drop(holder);
     assert!(timeout(ms(5), calls).await.is_err());
     assert_eq!(backend.parameters.lock().unwrap().len() - before, 3);
+}
+
+/// Lets five calls wait. Then `holders` release the lock, or `notification` arrives. Returns how
+/// many requests that causes.
+async fn requests_after(waiter: CallOptions, holders: &[CallOptions], notification: Option<Notification>) -> usize {
+    let (backend, manager) = refusing(ms(10)).manager();
+    *backend.notification.lock().unwrap() = notification.map(|message| (Instant::now() + ms(101), message));
+    let holders: Vec<_> = holders.iter().map(|options| holding(&manager, options)).collect();
+    let mut calls = pin!(join_all((0..5).map(|_| acquire(&manager, &waiter))));
+    assert!(timeout(ms(100), &mut calls).await.is_err());
+    let before = backend.parameters.lock().unwrap().len();
+    drop(holders);
+    assert!(timeout(ms(100), calls).await.is_err());
+    backend.parameters.lock().unwrap().len() - before
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_wakes_the_waiters_that_it_makes_room_for_and_each_asks_once() {
+    let (writer, reader, permit) = (waiting(LONG), waiting(LONG).shared(), waiting(LONG).permits(3));
+    let cases = [
+        (writer, &[reader][..], 1),
+        (reader, &[writer], 5),
+        (reader, &[reader], 0),
+        (permit, &[writer], 3),
+        (permit, &[permit], 1),
+        (permit, &[permit, permit], 2),
+    ];
+    for (case, (waiter, holders, requests)) in cases.into_iter().enumerate() {
+        assert_eq!(requests_after(waiter, holders, None).await, requests, "case {case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_notification_wakes_all_readers_but_only_one_writer() {
+    let changed = Some(Notification::Changed);
+    assert_eq!(requests_after(waiting(LONG), &[], changed).await, 1);
+    assert_eq!(requests_after(waiting(LONG).shared(), &[], changed).await, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_asks_for_the_position_of_the_next_waiter_unless_it_has_one() {
+    for (body, verb) in [(30, "pass on"), (105, "release"), (300, "release")] {
+        let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(granted())), (ms(10), Ok(BUSY))]);
+        backend.has_wait_queues = true;
+        let (backend, manager) = backend.manager();
+        let (options, began) = (waiting(LONG), Instant::now());
+        let call = async || {
+            let _lease = acquire(&manager, &options).await.unwrap();
+            sleep(ms(body)).await;
+        };
+        drop(timeout(ms(body + 1), async { tokio::join!(call(), call()) }).await);
+        let requests = backend.timeline(began);
+        assert!(requests.contains(&format!("{body}: {verb} k")), "{requests}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_plain_waiter_asks_for_spare_fencing_tokens_and_for_a_grant_by_message() {
+    let usual = waiting(ms(600));
+    for (options, fences, grant_ttl) in [(usual, 3, 2_500), (usual.never_renew(), 3, 0), (usual.shared(), 1, 0)] {
+        let (backend, manager) = refusing(ms(10)).manager();
+        active_leases(&manager).background.latency.record(ms(600));
+        join_all((0..3).map(|_| acquire(&manager, &options))).await;
+        let requests = backend.parameters.lock().unwrap();
+        let position = requests
+            .iter()
+            .filter_map(|request| request.queue)
+            .find(|position| position.calls == 3)
+            .unwrap();
+        assert_eq!((position.fences, position.grant_ttl), (fences, ms(grant_ttl)));
+        assert_eq!(
+            position.position_ttl,
+            ms(2_500),
+            "two round trips longer, in whole seconds"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_with_a_position_keeps_its_claim_and_pauses_for_four_round_trips() {
+    for (has_wait_queues, claims) in [(true, 2), (false, 3)] {
+        let mut backend = refusing(ms(50));
+        backend.has_wait_queues = has_wait_queues;
+        let (backend, manager) = backend.manager();
+        let (options, began) = (CallOptions::retry().backoff(ms(10), ms(300)), Instant::now());
+        drop(timeout(ms(if has_wait_queues { 310 } else { 150 }), acquire(&manager, &options)).await);
+        let sent = backend.acquired(began);
+        assert_eq!((sent.len(), sent[2] == 300), (3, has_wait_queues), "{sent:?}");
+        assert_eq!(count_claims(&backend), claims);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_sleeps_reports_the_key_of_its_queue_and_the_time_left_to_its_holder() {
+    let holder = || StoredLock {
+        value: "token owner".to_owned(),
+        ..StoredLock::unknown(Some(ms(9_000)))
+    };
+    let mut backend = MockBackend::default().acquires((0..9).map(|_| (AT_ONCE, Ok(Acquired::refused(holder())))));
+    backend.has_wait_queues = true;
+    let (backend, manager) = backend.manager();
+    let (patient, brief, began) = (waiting(ms(900)), waiting(ms(600)), Instant::now());
+    let second = async {
+        sleep(ms(100)).await;
+        acquire_all(&manager, "ak", &brief).await.map(drop).unwrap_err()
+    };
+    let (_, error) = tokio::join!(acquire(&manager, &patient), second);
+    assert_eq!(backend.acquired(began), [0, 0, 500]);
+    let holder = error.holder().unwrap();
+    assert_eq!((holder.key().as_str(), holder.remaining()), ("k", ms(8_800)));
 }

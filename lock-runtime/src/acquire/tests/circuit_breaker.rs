@@ -1,0 +1,81 @@
+//! When calls that do not wait fail without a request, and when they work again.
+
+use super::*;
+use crate::backend::BackendResult;
+
+/// A backend whose replies to acquires are all like `reply`.
+fn always(reply: fn() -> BackendResult<Acquired>) -> MockBackend {
+    MockBackend::default().acquires((0..10_000).map(|_| (AT_ONCE, reply())))
+}
+
+/// Fails every call at its first request.
+fn unconfirmed() -> BackendResult<Acquired> {
+    failed(BackendErrorKind::Unconfirmed, Applied::No)
+}
+
+/// Makes a call at each of these times, in milliseconds. Returns the times of those that were
+/// rejected without a request, and the times of the probes.
+async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) -> (Vec<u64>, Vec<u128>) {
+    let (backend, manager) = backend.manager();
+    let (began, mut rejected) = (Instant::now(), Vec::new());
+    for time in times {
+        tokio::time::sleep_until(began + ms(time)).await;
+        let outcome = acquire(&manager, &CallOptions::fail()).await;
+        if outcome.is_err_and(|error| error.to_string().contains("so this one was not sent")) {
+            rejected.push(time);
+        }
+    }
+    sleep(ms(1)).await;
+    let probes = backend.probed_at.lock().unwrap();
+    (rejected, probes.iter().map(|at| (*at - began).as_millis()).collect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_start_after_three_seconds_of_failures_and_calls_are_rejected_after_five() {
+    let times = [0, 1_000, 2_000, 2_999, 3_000, 3_199, 3_200, 4_000, 4_999, 5_000];
+    let (rejected, probes) = calls_at(always(unconfirmed), times).await;
+    assert_eq!(rejected, [5_000]);
+    assert_eq!(probes, [&[3_000; 12][..], &[3_200, 4_000, 4_999]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_forgotten_after_one_and_a_half_seconds_without_calls() {
+    for (gap, is_forgotten) in [(1_499, false), (1_500, true)] {
+        let times = (0..=5).map(|second| second * 1_000).chain([5_000 + gap, 5_001 + gap]);
+        let (rejected, _) = calls_at(always(unconfirmed), times).await;
+        assert_eq!(rejected.len(), if is_forgotten { 1 } else { 3 });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_closes_the_breaker_unless_it_meets_the_outage() {
+    let permanent = failed(BackendErrorKind::Permanent, Applied::No);
+    for (reply, closes) in [(Ok(granted()), true), (permanent, true), (unsent(), false)] {
+        let failures = (0..13).map(|_| unsent());
+        let backend = always(unconfirmed).probes(failures.chain([reply]).map(|reply| (AT_ONCE, reply)));
+        let times = (0..=6).map(|second| second * 1_000);
+        let (rejected, _) = calls_at(backend, times).await;
+        assert_eq!(rejected, if closes { &[5_000][..] } else { &[5_000, 6_000] });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failures_that_are_no_outage_do_not_open_the_breaker() {
+    let backend = always(|| failed(BackendErrorKind::Overloaded, Applied::NotSent));
+    let outcome = calls_at(backend, (0..=6).map(|second| second * 1_000)).await;
+    assert_eq!(outcome, (vec![], vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_waits_for_the_backend_passes_an_open_breaker_and_closes_it() {
+    let failures = (0..5).map(|_| unconfirmed());
+    let replies = failures.chain([Ok(granted()), Ok(BUSY)]).map(|reply| (AT_ONCE, reply));
+    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let fail = async || acquire(&manager, &CallOptions::fail()).await.map(drop).unwrap_err();
+    for _ in 0..6 {
+        assert!(fail().await.is_unavailable());
+        sleep(ms(1_000)).await;
+    }
+    let _lease = acquire(&manager, &CallOptions::skip()).await.unwrap();
+    assert!(fail().await.is_conflict());
+}

@@ -1,0 +1,242 @@
+//! Calls for several keys, on a backend that grants each key on its own.
+
+use super::*;
+use crate::acquire::multi_key::ContendedKeys;
+use crate::backend::BackendResult;
+use crate::background::clock::BootInstant;
+
+fn free(fence: u64) -> BackendResult<Acquired> {
+    Ok(Acquired::granted(Fences::one(Fence::from(fence))))
+}
+
+fn held() -> BackendResult<Acquired> {
+    Ok(Acquired::refused(StoredLock::unknown(None)))
+}
+
+/// A backend whose replies each take `latency` milliseconds.
+fn replying(latency: u64, replies: impl IntoIterator<Item = BackendResult<Acquired>>) -> MockBackend {
+    MockBackend::default()
+        .acquires(replies.into_iter().map(|reply| (ms(latency), reply)))
+        .releases((0..20).map(|_| (ms(latency), Ok(Released::Done))))
+}
+
+fn with_wait_queues(mut backend: MockBackend) -> MockBackend {
+    backend.has_wait_queues = true;
+    backend
+}
+
+/// Makes one call. Returns its fencing token, and the requests that it has sent.
+async fn lock(backend: MockBackend, keys: &str, options: &CallOptions) -> (Result<u64, LockError>, String) {
+    let (backend, manager) = backend.manager();
+    let began = Instant::now();
+    let lease = acquire_all(&manager, keys, options).await;
+    let requests = backend.timeline(began);
+    (lease.map(|lease| lease.inner().fence.get()), requests)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_key_is_taken_alone_and_all_keys_get_the_largest_fencing_token() {
+    let backend = replying(10, [free(5), free(9), free(7)]);
+    let (fence, requests) = lock(backend, "abc", &CallOptions::fail()).await;
+    assert_eq!(fence.unwrap(), 9);
+    assert_eq!(requests, "0: acquire a; 10: acquire b, acquire c; 20: raise a, raise c");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_names_its_key_and_frees_the_others() {
+    let (error, requests) = lock(replying(10, [held()]), "abc", &CallOptions::fail()).await;
+    assert_eq!(error.unwrap_err().key().unwrap().as_str(), "a");
+    assert_eq!(requests, "0: acquire a");
+
+    let backend = replying(10, [free(1), free(1), held()]);
+    let (error, requests) = lock(backend, "abc", &CallOptions::fail()).await;
+    assert_eq!(error.unwrap_err().key().unwrap().as_str(), "c");
+    assert_eq!(
+        requests,
+        "0: acquire a; 10: acquire b, acquire c; 20: release a, release b"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_final_failure_wins_over_a_transient_one_and_over_a_refusal() {
+    let refused = failed(BackendErrorKind::WrongType, Applied::No);
+    let backend = replying(10, [free(1), held(), unsent(), refused]);
+    let (error, _) = lock(backend, "abcd", &CallOptions::fail()).await;
+    assert!(matches!(error, Err(LockError::WrongType { .. })), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_call_releases_the_keys_that_it_has_requested() {
+    let (backend, manager) = replying(10, [free(1), free(1)]).manager();
+    let began = Instant::now();
+    let call = timeout(ms(15), acquire_all(&manager, "ab", &CallOptions::fail())).await;
+    assert!(call.is_err());
+    sleep(ms(1)).await;
+    assert_eq!(
+        backend.timeline(began),
+        "0: acquire a; 10: acquire b; 15: release a, release b"
+    );
+}
+
+/// The replies to a call for four keys, of which `b` is held at first.
+fn second_is_held_at_first(latency: u64) -> MockBackend {
+    let first_request = [free(1), held(), free(1), free(1)];
+    replying(latency, first_request.into_iter().chain((0..4).map(|_| free(2))))
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_wait_queues_a_contended_key_is_taken_before_the_later_ones() {
+    let (fence, requests) = lock(second_is_held_at_first(10), "abcd", &waiting(LONG)).await;
+    assert_eq!(fence.unwrap(), 2);
+    assert!(
+        requests.ends_with("; 30: acquire a; 40: acquire b; 50: acquire c, acquire d"),
+        "{requests}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_remaining_keys_are_requested_together_when_time_is_short() {
+    // Three rounds must fit into a third of the ttl, and into half of the 4.5 s for a request.
+    for (latency, ttl, is_short) in [
+        (100, 900, false),
+        (101, 900, true),
+        (750, 30_000, false),
+        (751, 30_000, true),
+    ] {
+        let options = waiting(LONG).ttl(ms(ttl)).never_renew();
+        let (_, requests) = lock(second_is_held_at_first(latency), "abcd", &options).await;
+        let last_round = requests.rsplit_once(": ").unwrap().1;
+        let expected = if is_short {
+            "acquire b, acquire c, acquire d"
+        } else {
+            "acquire c, acquire d"
+        };
+        assert_eq!(last_round, expected, "{requests}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_of_a_round_is_the_mean_of_those_before_it() {
+    // Four rounds of 100 ms fit into a third of the ttl. After the second, a fifth would not.
+    for (ttl, last_round) in [
+        (1_200, "acquire d, acquire e"),
+        (1_199, "acquire c, acquire d, acquire e"),
+    ] {
+        let first_request = [free(1), held(), held(), free(1), free(1)];
+        let backend = replying(100, first_request.into_iter().chain((0..5).map(|_| free(2))));
+        let (_, requests) = lock(backend, "abcde", &waiting(LONG).ttl(ms(ttl)).never_renew()).await;
+        assert_eq!(requests.rsplit_once(": ").unwrap().1, last_round, "{requests}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_very_slow_server_gets_all_requests_at_once() {
+    for (latency, expected) in [
+        (1_125, "0: acquire a; 10: acquire b"),
+        (1_126, "0: acquire a, acquire b"),
+    ] {
+        let (backend, manager) = replying(10, [free(1), free(1)]).manager();
+        active_leases(&manager).background.latency.record(ms(latency));
+        let began = Instant::now();
+        let _lease = acquire_all(&manager, "ab", &CallOptions::fail()).await.unwrap();
+        assert_eq!(backend.timeline(began), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_with_a_position_takes_no_key_until_its_contended_keys_are_free() {
+    let replies = [free(1), held(), held(), Ok(BUSY), free(2), free(2)];
+    let (fence, requests) = lock(with_wait_queues(replying(10, replies)), "ab", &waiting(LONG)).await;
+    assert_eq!(fence.unwrap(), 2);
+    assert_eq!(
+        requests,
+        "0: acquire a; 10: acquire b; 20: release a; 30: look b; 540: look b; 550: acquire a, acquire b"
+    );
+}
+
+/// A late release would end a later lease of the same claim, so the call must get a new one.
+#[tokio::test(start_paused = true)]
+async fn a_waiter_keeps_its_claim_only_if_the_release_of_its_free_keys_is_confirmed() {
+    let cases = [
+        ((ms(10), Ok(Released::Done)), true),
+        ((ms(10), unknown()), false),
+        ((ms(201), Ok(Released::Done)), false),
+    ];
+    for (second_release, keeps_claim) in cases {
+        let replies = [free(1), held(), Ok(BUSY), free(2), held(), Ok(BUSY), free(3), free(3)];
+        let backend = MockBackend::default()
+            .acquires(replies.map(|reply| (ms(10), reply)))
+            .releases([(AT_ONCE, Ok(Released::Done)), second_release]);
+        let (backend, manager) = with_wait_queues(backend).manager();
+        let _lease = acquire_all(&manager, "ab", &waiting(LONG)).await.unwrap();
+        // The first request has asked for no position, so its claim is never kept.
+        assert_eq!(count_claims(&backend), if keeps_claim { 2 } else { 3 });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_conflict_is_reported_although_the_release_of_a_free_key_has_failed() {
+    let backend = MockBackend::default().acquires([free(1), held()].map(|reply| (AT_ONCE, reply)));
+    assert!(
+        lock(backend, "ab", &CallOptions::fail())
+            .await
+            .0
+            .unwrap_err()
+            .is_conflict()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_stays_in_the_queue_of_a_key_that_is_still_held() {
+    let replies = [free(1), free(1), held()].into_iter();
+    let replies = replies.chain((0..9).flat_map(|_| [free(1), held(), held()]));
+    let (error, _) = lock(replying(10, replies), "abc", &waiting(ms(1_000))).await;
+    assert_eq!(error.unwrap_err().key().unwrap().as_str(), "c");
+}
+
+#[tokio::test(start_paused = true)]
+async fn younger_calls_follow_a_waiter_to_the_key_that_has_refused_it() {
+    // The first call is refused by `b`, and then by `a`.
+    let replies = [free(1), held(), held(), held(), held()];
+    let (backend, manager) = replying(10, replies).manager();
+    let (options, began) = (waiting(LONG), Instant::now());
+    let call = async |start, keys| {
+        sleep(ms(start)).await;
+        drop(timeout(ms(200), acquire_all(&manager, keys, &options)).await);
+    };
+    drop(
+        timeout(ms(100), async {
+            tokio::join!(call(0, "ab"), call(35, "ab"), call(36, "bc"))
+        })
+        .await,
+    );
+    // The third call is now the first for `b`. The second one waits for `a`, and sends nothing.
+    let requests = backend.timeline(began);
+    assert!(
+        requests.ends_with("30: acquire a; 40: acquire a, acquire b"),
+        "{requests}"
+    );
+}
+
+#[test]
+fn a_call_keeps_free_keys_for_periods_that_grow() {
+    let at = |millis: u64| BootInstant::from_nanos(millis * 1_000_000);
+    let refusal = |key_index| Refusal {
+        holders: vec![StoredLock {
+            key_index,
+            ..StoredLock::unknown(None)
+        }],
+        arrival: None,
+    };
+    let mut keys = ContendedKeys::default();
+    assert!(!keys.keeps_free_keys(at(0)));
+    for (start, period) in [(0, 800), (1_000, 1_200), (3_000, 1_800)] {
+        keys.record(&refusal(0), ms(50), at(start));
+        assert_eq!(keys.keeps_until(), BootInstant::NEVER, "no key is free yet");
+        keys.record(&refusal(1), ms(50), at(start));
+        keys.record(&refusal(0), ms(50), at(start + 1));
+        assert_eq!(keys.keeps_until(), at(start + period));
+        assert!(keys.keeps_free_keys(at(start + period - 1)));
+        assert!(!keys.keeps_free_keys(at(start + period)));
+    }
+}
