@@ -139,8 +139,9 @@ impl ResultSpec {
                 ));
             }
         }
-        let own = self.fingerprint.as_ref().map(|hash| &*hash.0);
-        (field::<String>(fields, "fingerprint").as_deref() != own).then(|| {
+        // A deploy may add or remove `fingerprint`, and a client may repeat its request across it.
+        let (own, stored) = (self.fingerprint.as_ref()?, field::<String>(fields, "fingerprint")?);
+        (*own.0 != stored).then(|| {
             "it was cached by a call with a different `fingerprint`; use a new key for a new request".to_owned()
         })
     }

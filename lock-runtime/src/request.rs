@@ -196,7 +196,8 @@ impl LockRequest {
 
     /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an
     /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
-    /// call with a different fingerprint, or with none, gets [`LockError::ResultMismatch`].
+    /// call with a different fingerprint gets [`LockError::ResultMismatch`]. If the call or the
+    /// result has none, nothing is compared, so a deploy can add a fingerprint.
     ///
     /// Only `run_once` supports this option. The other methods that acquire the lock return
     /// [`LockError::InvalidOption`].

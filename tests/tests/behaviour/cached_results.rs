@@ -75,7 +75,7 @@ async fn methods_of_two_types_are_two_functions_and_a_generic_one_is_one() {
 }
 
 #[tokio::test]
-async fn a_result_answers_only_calls_with_its_fingerprint() {
+async fn fingerprints_must_match_if_both_the_result_and_the_call_have_one() {
     #[distributed_lock(key = "payment", once = "1h", fingerprint = request, manager = locks)]
     async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
         Ok(request)
@@ -87,7 +87,15 @@ async fn a_result_answers_only_calls_with_its_fingerprint() {
         }
         assert_mismatch(pay(locks, "999".to_owned()).await, "fingerprint");
         let body = || async { Ok::<_, ()>(String::new()) };
-        assert_mismatch(locks.lock("payment").run_once(DAY, body()).await, "fingerprint");
+        assert_eq!(locks.lock("payment").run_once(DAY, body()).await.unwrap().unwrap(), "5");
+        locks
+            .lock("refund")
+            .run_once(DAY, async { Ok::<_, ()>("6".to_owned()) })
+            .await
+            .unwrap()
+            .unwrap();
+        let after_deploy = locks.lock("refund").fingerprint("6").run_once(DAY, body());
+        assert_eq!(after_deploy.await.unwrap().unwrap(), "6");
         let same = locks.lock("payment").fingerprint("5");
         assert_eq!(same.clone().run_once(DAY, body()).await.unwrap().unwrap(), "5");
         let unused = same.acquire().await.unwrap_err();
