@@ -448,3 +448,15 @@ async fn a_sentinel_and_a_server_are_told_apart_where_one_is_taken_for_the_other
     names(&refused(&url).await, "not a sentinel");
     names(&refused("redis://127.0.0.1:1,127.0.0.1:2").await, "redis+cluster://");
 }
+
+#[tokio::test]
+async fn a_server_that_has_reached_maxclients_is_named_as_a_cause() {
+    let server = RedisServer::start();
+    let _first = LockManager::connect(server.url()).await.unwrap();
+    server.cli(&["CONFIG", "SET", "maxclients", "1"]);
+    // Whether the server's reply or its reset arrives first is a race.
+    for _ in 0..20 {
+        let error = LockManager::connect(server.url()).await.unwrap_err();
+        assert!(error.to_string().contains("`maxclients`"), "{error}");
+    }
+}

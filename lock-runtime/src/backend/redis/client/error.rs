@@ -85,6 +85,10 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
     if detail_contains(error, "unknown command") {
         return (Permanent, No, unknown_command(error));
     }
+    if detail_contains(error, "max number of clients") {
+        let advice = "the Redis server has reached `maxclients`; raise it, or close idle connections";
+        return (Transient, No, advice);
+    }
     let Some(code) = code(error) else {
         return match error.kind() {
             ErrorKind::AuthenticationFailed => (Permanent, No, LOGIN_REFUSED),

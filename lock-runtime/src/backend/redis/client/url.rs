@@ -301,5 +301,9 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
         hint += "; if the server requires a password, put it into the URL";
     }
+    // So does a server that has no room for another client.
+    if is_closed {
+        hint += "; the server may also have reached `maxclients`";
+    }
     LockError::backend(None, add_address(failure.reason, &address) + &hint, failure.source)
 }
