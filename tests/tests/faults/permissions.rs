@@ -331,3 +331,23 @@ async fn a_forced_release_without_the_permission_to_publish_frees_the_lock() {
     assert!(manager.force_release("job").await.unwrap());
     assert!(!server.exists("lock:job"));
 }
+
+#[tokio::test]
+async fn a_missing_permission_that_slows_waiters_down_is_a_warning() {
+    let ((server, admin), traces) = (redis().await, lock_tests::traces::Traces::of_process());
+    server.user("slow-locker", "secret", &["~*", "&*", "+@all", "-subscribe", "-zadd"]);
+    let locks = LockManager::connect(server.url_with("slow-locker:secret@", ""))
+        .await
+        .unwrap();
+    let _holder = admin.lock("job").ttl(LONG).acquire().await.unwrap();
+    let warnings = |text| {
+        traces
+            .events(|event| event.is_warning() && event.fields.say(text))
+            .len()
+    };
+    let before = ["may not subscribe", "cannot use the wait queue"].map(warnings);
+    let call = locks.lock("job").wait(Duration::from_secs(2)).acquire().await;
+    assert!(call.unwrap_err().is_conflict());
+    let after = ["may not subscribe", "cannot use the wait queue"].map(warnings);
+    assert!(after[0] > before[0] && after[1] > before[1], "{after:?}");
+}

@@ -1,6 +1,7 @@
 //! Acquires a lock: with plain commands if it is exclusive and probably free, and otherwise with a
 //! script.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::Value;
@@ -137,6 +138,9 @@ impl RedisBackend {
         let script = self.acquire_script(claim, request);
         let unusable = match self.run_acquire(claim, script, deadline, in_flight).await {
             Ok(Some(reply)) => {
+                if reply::is_unqueued(&reply) {
+                    self.warn_of_wait_queue();
+                }
                 return reply::acquired(&reply, request.fences())?.ok_or_else(|| reply::unexpected(&reply));
             }
             Ok(None) => BackendError::transient("the lock's slot is migrating to another cluster node; retry later"),
@@ -150,11 +154,22 @@ impl RedisBackend {
             return Ok(Acquired::Refused(Refusal::default()));
         }
         let acquired = self.acquire_without_queue(claim, request, deadline, in_flight).await?;
+        if is_forbidden(&unusable) {
+            self.warn_of_wait_queue();
+        }
         #[cfg(feature = "once")]
         if request.max_result_len.is_some() {
             return self.prefer_result(claim, acquired, request.ttl, deadline).await;
         }
         Ok(acquired)
+    }
+
+    fn warn_of_wait_queue(&self) {
+        if !self.0.has_warned_of_wait_queue.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "waiters cannot use the wait queue, so they are slower and are served in no order; allow the Redis user TIME, EXISTS, ZADD, ZREM and ZRANGE, and check that the server has free memory"
+            );
+        }
     }
 
     fn acquire_script(&self, claim: &Claim, request: &AcquireRequest) -> ScriptCall {

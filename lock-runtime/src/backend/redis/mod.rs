@@ -39,6 +39,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use ::url::Url;
@@ -87,6 +88,7 @@ struct RedisShared {
     fence_stream: Arc<str>,
     background: RuntimeRef,
     releases: ReleaseRetries,
+    has_warned_of_wait_queue: AtomicBool,
 }
 
 impl RedisBackend {
@@ -158,6 +160,7 @@ impl RedisBackend {
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
+            has_warned_of_wait_queue: AtomicBool::new(false),
             background,
             namespace,
         }))
@@ -177,6 +180,7 @@ impl RedisBackend {
             fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
             releases: shared.releases.clone(),
+            has_warned_of_wait_queue: AtomicBool::new(false),
         }))
     }
 

@@ -20,6 +20,13 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
 }
 
+const UNQUEUED: &[u8] = b"unqueued";
+
+/// Returns true if the server has refused an acquire its position in the wait queue.
+pub(super) fn is_unqueued(reply: &Value) -> bool {
+    matches!(reply.as_sequence(), Some([Value::BulkString(kind), ..]) if kind == UNQUEUED)
+}
+
 /// Parses the reply to an acquire that requested `count` fencing tokens (`lua/acquire.lua`).
 /// Returns `None` if the lock was granted, but the tokens must be requested separately.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
@@ -40,7 +47,7 @@ pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquir
             free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
         },
         (b"cached", record) => Acquired::Cached(record.first().and_then(text).map(Into::into)),
-        (b"refused", [Value::Int(arrival), holders @ ..]) => Acquired::Refused(Refusal {
+        (b"refused" | UNQUEUED, [Value::Int(arrival), holders @ ..]) => Acquired::Refused(Refusal {
             holders: holders
                 .chunks(3)
                 .map(holder)

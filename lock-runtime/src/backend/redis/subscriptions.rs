@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -37,6 +38,7 @@ pub(super) struct Subscriptions {
     channels: Mutex<Channels>,
     /// Tells the connection task that `channels` has changed.
     changed: Notify,
+    has_warned: AtomicBool,
 }
 
 #[derive(Default)]
@@ -95,6 +97,7 @@ impl Subscriptions {
             granted_channel,
             channels: Mutex::default(),
             changed: Notify::new(),
+            has_warned: AtomicBool::new(false),
         }
     }
 
@@ -243,8 +246,8 @@ async fn run(mut task_guard: TaskGuard) {
     }
 }
 
-/// Logs that the subscription is unavailable. The level is only debug, because the Redis user may
-/// simply lack permission for channels.
+/// Logs that the subscription is unavailable. The level is only debug, because an outage is logged
+/// elsewhere.
 fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "not subscribed to lock releases; waiters poll instead");
 }
@@ -317,7 +320,14 @@ async fn update_subscriptions(
             }
         }
         Ok(Err(error)) => {
-            log_disconnected(&error.to_string());
+            let reason = error.to_string();
+            if error.code() == Some("NOPERM") && !subscriptions.has_warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    reason,
+                    "the Redis user may not subscribe, so waiters and workers poll and are slower; allow SUBSCRIBE on the channels of the namespace"
+                );
+            }
+            log_disconnected(&reason);
             return false;
         }
         Err(_) => return false,

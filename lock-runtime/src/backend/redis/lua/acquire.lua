@@ -5,6 +5,7 @@
 -- - {'granted', first fencing token, free permits}
 -- - {'cached', result}, without the result if it is longer than `max_result_len`
 -- - {'refused', arrival time}, then index, remaining ms and value for each lock that refuses
+-- - the same with 'unqueued', if the claim could not get its position
 local claim = claim_of(ARGV[1])
 local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
 -- Only a claim that wants a position has these arguments. `QueueRequest` describes them.
@@ -60,7 +61,7 @@ if refusal[3] or only_looks then
   for _, lock in ipairs(locks) do
     local has_left = false
     if waiter and (lock.refuses or keeps_free_keys and entry_of(lock, claim)) then
-      join(lock, claim, waiter)
+      refusal[1] = join(lock, claim, waiter) and refusal[1] or 'unqueued'
       mark(lock.name, lock.value)
     else
       has_left = leave(lock, claim)

@@ -125,7 +125,7 @@ local function leave(lock, claim)
 end
 
 -- Adds or replaces the claim's entry. `waiter` is {ttl of the entry, ttl of a grant, fencing
--- tokens, calls, request number, channel}.
+-- tokens, calls, request number, channel}. Returns true unless the server has refused that.
 local function join(lock, claim, waiter)
   -- An entry that cannot be removed would get the lock again and again.
   if not lock.has_queue or not leave(lock, claim) and has_failed(redis.pcall('ZREM', lock.queue, '')) then
@@ -144,9 +144,11 @@ local function join(lock, claim, waiter)
   if has_failed(redis.pcall('ZADD', lock.queue, entry.since, entry.text))
     or has_failed(redis.pcall('PEXPIRE', lock.queue, last_end - now()))
   then
-    return redis.pcall('ZREM', lock.queue, entry.text)
+    redis.pcall('ZREM', lock.queue, entry.text)
+    return
   end
   table.insert(lock.entries, index, entry)
+  return true
 end
 
 local function notify(entry, fence)
