@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
 use super::Acquirer;
 use super::request::Request;
 use crate::backend::{
@@ -21,6 +23,9 @@ const FIRST_PERIOD: Duration = Duration::from_millis(400);
 /// A release that takes longer than this may have been sent twice, and one copy may still be on its
 /// way. The threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
+/// How long a call holds some of its locks while it waits for the replies about the others. The
+/// limit is raised to twice the time that the first grant took.
+const MAX_PARTIAL_HOLD: Duration = Duration::from_millis(500);
 
 /// The keys that have refused a call.
 ///
@@ -63,6 +68,8 @@ impl ContendedKeys {
         !self.keys.is_empty()
     }
 }
+
+type StepReply = (Claim, BackendResult<Acquired>);
 
 /// The steps of a claim that the server may have granted. Dropping this releases them.
 struct Taken<'a> {
@@ -120,10 +127,6 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         steps: Vec::new(),
         ttl,
     };
-    let send = async |steps: &[Claim], acquire: &AcquireRequest| {
-        let replies = join_all(steps.iter().map(|step| backend.acquire(step, acquire, deadline.left()))).await;
-        steps.iter().cloned().zip(replies).collect::<Vec<_>>()
-    };
     // A round is requested in parallel, and only if the one before was granted.
     let mut round_ends = vec![steps.len()];
     let position = request.acquire.queue.filter(|_| context.capabilities.has_wait_queues);
@@ -138,7 +141,12 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
                 ..request.acquire
             };
             taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
-            let refusal = merge_refusals(claim, send(&taken.steps, &look).await)?;
+            let looks = taken
+                .steps
+                .iter()
+                .map(|step| backend.acquire(step, &look, deadline.left()));
+            let replies = join_all(looks).await;
+            let refusal = merge_refusals(claim, taken.steps.iter().cloned().zip(replies).collect())?;
             if !refusal.holders.is_empty() {
                 taken.steps.clear();
                 return Ok(Acquired::Refused(refusal));
@@ -160,7 +168,13 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         let is_late = done > 0 && acquirer.clock().now().since(started) / done * (done + 2) > limit;
         let end = if is_late { steps.len() } else { end };
         taken.steps = steps[..end].to_vec();
-        replies.extend(send(&steps[replies.len()..end], &request.acquire).await);
+        let round = steps[replies.len()..end].iter().map(|step| async {
+            (
+                step.clone(),
+                backend.acquire(step, &request.acquire, deadline.left()).await,
+            )
+        });
+        collect_round(acquirer, round.collect(), &mut replies, ttl, started).await;
         if is_late || replies.iter().any(|(_, reply)| granted(reply).is_none()) {
             break;
         }
@@ -189,6 +203,46 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         ));
     }
     outcome
+}
+
+/// Adds the replies of a round to `replies`. If one is overdue, the granted steps are released and
+/// count as failed, so that a server that hangs does not block the keys of the others.
+async fn collect_round(
+    acquirer: &Acquirer,
+    mut round: FuturesUnordered<impl Future<Output = StepReply>>,
+    replies: &mut Vec<StepReply>,
+    ttl: Duration,
+    started: BootInstant,
+) {
+    let mut limit = None;
+    let is_granted = |(_, reply): &StepReply| granted(reply).is_some();
+    loop {
+        if limit.is_none() && replies.iter().any(is_granted) {
+            let now = acquirer.clock().now();
+            limit = Some(now.plus(MAX_PARTIAL_HOLD.max(now.since(started) * 2)));
+        }
+        let next = match limit {
+            Some(limit) => acquirer.background().timeout_at(limit, round.next()).await,
+            None => Ok(round.next().await),
+        };
+        match next {
+            Ok(Some(reply)) => replies.push(reply),
+            Ok(None) => return,
+            Err(_) => break,
+        }
+    }
+    let given_up: Vec<_> = replies.extract_if(.., |reply| is_granted(reply)).collect();
+    for (step, _) in &given_up {
+        release::give_up(&acquirer.active_leases, step.clone(), ttl);
+    }
+    replies.extend(round.collect::<Vec<_>>().await);
+    let reason =
+        "the server of one key replied so late that the call gave up its other keys; check the load of the servers";
+    replies.extend(
+        given_up
+            .into_iter()
+            .map(|(step, _)| (step, Err(BackendError::transient(reason)))),
+    );
 }
 
 /// Returns the fencing token and the free permits of a grant.
@@ -224,7 +278,7 @@ async fn common_grant(
 }
 
 /// Merges the refusals of steps into one for `claim`. A failure wins, above all a final one.
-fn merge_refusals(claim: &Claim, mut replies: Vec<(Claim, BackendResult<Acquired>)>) -> BackendResult<Refusal> {
+fn merge_refusals(claim: &Claim, mut replies: Vec<StepReply>) -> BackendResult<Refusal> {
     replies.sort_by_key(|(_, reply)| !reply.as_ref().is_err_and(|failure| failure.kind.is_final()));
     let mut merged = Refusal::default();
     for (step, reply) in replies {

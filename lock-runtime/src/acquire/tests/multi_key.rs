@@ -240,3 +240,25 @@ fn a_call_keeps_free_keys_for_periods_that_grow() {
         assert!(!keys.keeps_free_keys(at(start + period)));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_call_holds_some_keys_for_half_a_second_while_the_reply_about_another_is_overdue() {
+    let replies = [
+        (AT_ONCE, free(1)),
+        (ms(400), free(1)),
+        (ms(900), free(1)),
+        (AT_ONCE, held()),
+    ];
+    let (_, requests) = lock(replying(0, []).acquires(replies), "abc", &CallOptions::fail()).await;
+    assert!(
+        requests.starts_with("0: acquire a, acquire b, acquire c; 500: release a, release b; 900: "),
+        "{requests}"
+    );
+    assert!(requests.ends_with("release c; 910: acquire a"), "{requests}");
+
+    // If all servers are slow, it waits longer.
+    for (second, is_granted) in [(2_000, true), (2_001, false)] {
+        let backend = replying(0, []).acquires([(ms(1_000), free(1)), (ms(second), free(1))]);
+        assert_eq!(lock(backend, "ab", &CallOptions::fail()).await.0.is_ok(), is_granted);
+    }
+}
