@@ -166,14 +166,15 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// If the server rejects the password, the manager calls `credentials` again immediately, and
-    /// then with backoff for up to 3 s. A password rotation therefore does not fail lock calls. If
-    /// `credentials` returns an error, panics, or takes longer than 3 s, the backend is unavailable
-    /// ([`LockError::Unavailable`]) until the next connection succeeds.
+    /// The manager calls `credentials` when it opens a connection, one call at a time. Connections
+    /// share an answer for a second, plus the time that the call took. If the server rejects the
+    /// password, the manager asks again each second, so a password rotation does not fail lock
+    /// calls. If `credentials` returns an error, panics, or takes longer than 30 s, the backend is
+    /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
+    /// [`connect`](Self::connect) waits for the first answer in addition to its own timeout.
     ///
     /// The future must not block: it runs on the background thread of the manager, which also
-    /// renews the leases. Several of these futures may run at the same time, and the manager may
-    /// drop one before it ends.
+    /// renews the leases.
     ///
     /// The credentials are used for every server that stores locks. The sentinels of Redis Sentinel
     /// use `sentinel_user` and `sentinel_password` from the URL instead; if the URL has neither and
@@ -393,17 +394,26 @@ impl LockManagerBuilder {
     ///
     /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or
     /// [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause. The
-    /// error is returned within 5 s, unless a PostgreSQL URL sets a longer `connect_timeout`.
+    /// error is returned within 5 s, unless a PostgreSQL URL sets a longer `connect_timeout`, or
+    /// [`credentials`](Self::credentials) is slow.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: if the future is dropped, the connection is closed.
     pub async fn connect(self) -> Result<LockManager, LockError> {
+        let credentials = self.settings.credentials.clone();
         let manager = self.connect_lazy()?;
+        let credentials = credentials.filter(|_| !manager.0.context.capabilities.is_in_process);
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
         // Run the check on the background runtime, but log its warnings to the caller's subscriber.
-        let check = async move { backend.check(CONNECT_TIMEOUT).await };
+        let check = async move {
+            // The callback may take longer than the check, which then reuses its answer.
+            if let Some(credentials) = credentials {
+                drop(credentials.fetch().await);
+            }
+            backend.check(CONNECT_TIMEOUT).await
+        };
         let checked = unconstrained(background.spawn(check.with_current_subscriber())).await;
         let interrupted = "the connection attempt was interrupted; retry it";
         checked.map_err(|error| LockError::backend(None, interrupted, Some(error.into())))??;

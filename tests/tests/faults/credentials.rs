@@ -1,4 +1,4 @@
-//! `credentials` is called for each new connection.
+//! New connections get their user and password from `credentials`.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -82,7 +82,7 @@ async fn a_call_waits_for_a_password_that_is_known_a_moment_later() {
     protect(&server, "second");
     let asked = vault.asked();
     let change = async {
-        eventually("the old password was refused", LATE, async || vault.asked() > asked + 1).await;
+        eventually("the old password was fetched", LATE, async || vault.asked() > asked).await;
         vault.change("second");
     };
     tokio::join!(works(&manager), change);
@@ -115,7 +115,6 @@ async fn each_of_several_servers_gets_the_credentials() {
     let urls = servers.each_ref().map(RedisServer::url);
     let manager = vault.builder("").redlock(urls).connect().await.unwrap();
     works(&manager).await;
-    assert!(vault.asked() >= 3, "{}", vault.asked());
 }
 
 #[tokio::test]
@@ -161,11 +160,6 @@ async fn credentials_that_cannot_be_had_are_a_clear_error_in_time() {
     type Answer = Result<(String, String), Box<dyn Error + Send + Sync>>;
     let text = refused(builder().credentials(|| async { panic!("no vault") as Answer })).await;
     assert!(text.contains("credentials") && text.contains("panicked"), "{text}");
-    let text = refused(builder().credentials(std::future::pending::<Answer>)).await;
-    assert!(
-        text.contains("credentials") && text.contains("did not return"),
-        "{text}"
-    );
 }
 
 #[tokio::test]
@@ -215,9 +209,9 @@ async fn a_cluster_is_connected_to_though_its_credentials_take_a_while() {
     for node in cluster.nodes() {
         protect(node, "first");
     }
-    // Longer than one reading of the cluster's map may take.
+    // Longer than opening a connection may take.
     let slow = async || {
-        tokio::time::sleep(Duration::from_millis(700)).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
         Ok(("locker", "first"))
     };
     let builder = LockManager::builder().url(cluster.url()).credentials(slow);
@@ -235,4 +229,22 @@ async fn a_call_says_why_there_is_no_connection_where_connecting_takes_longer_th
     let error = call.unwrap_err();
     assert!(error.is_unavailable());
     assert!(error.to_string().contains("`credentials`"), "{error}");
+}
+
+#[tokio::test]
+async fn in_an_outage_the_callback_is_called_at_most_once_a_second() {
+    let (mut server, vault) = (RedisServer::start(), Vault::new("first"));
+    protect(&server, "first");
+    let began = std::time::Instant::now();
+    let manager = vault.builder(&server.url()).connect().await.unwrap();
+    server.kill();
+    let calls = (0..20).map(|number| {
+        manager
+            .lock(format!("job:{number}"))
+            .wait(Duration::from_secs(3))
+            .acquire()
+    });
+    assert!(futures_util::future::join_all(calls).await.iter().all(Result::is_err));
+    let asked = vault.asked() as u64;
+    assert!((2..=began.elapsed().as_secs() + 1).contains(&asked), "{asked}");
 }

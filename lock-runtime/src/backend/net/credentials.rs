@@ -1,33 +1,49 @@
-//! Fetches the user and password for each new connection from an application-provided callback.
+//! Fetches the user and password for new connections from the application's callback.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use futures_util::FutureExt;
+use futures_util::future::Shared;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::BoxFuture;
+use crate::mutex::Mutex;
 
-type Login = Result<(String, String), Box<dyn Error + Send + Sync>>;
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an answer is reused, in addition to the time that it took. This protects the
+/// callback's service in an outage.
+pub(crate) const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
+
+/// A user and a password.
+pub(crate) type Login = (String, String);
+type Callback = dyn Fn() -> BoxFuture<'static, Result<Login, Box<dyn Error + Send + Sync>>> + Send + Sync;
+/// The outcome of a call, and until when it may be reused.
+type Answer = Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>;
 
 /// The callback passed to
 /// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
 #[derive(Clone)]
-pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Login> + Send + Sync>);
+pub(crate) struct Credentials {
+    callback: Arc<Callback>,
+    /// The last call, which may still be running.
+    last: Arc<Mutex<Option<Answer>>>,
+}
 
 /// Why the callback returned no credentials. The message contains no password, unless the callback
 /// has put one in its own error.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum CredentialsError {
     #[error("the `credentials` callback failed: {0}")]
-    Failed(Box<dyn Error + Send + Sync>),
+    Failed(Arc<dyn Error + Send + Sync>),
     #[error("the `credentials` callback panicked; look for the panic message on stderr")]
     Panicked,
     #[error(
-        "the `credentials` callback did not return within {0:?}; check the service that it gets the credentials from, or cache them"
+        "the `credentials` callback did not return within {CALLBACK_TIMEOUT:?}; check the service that it gets the credentials from, or cache them"
     )]
-    Timeout(Duration),
+    Timeout,
 }
 
 impl Credentials {
@@ -38,20 +54,83 @@ impl Credentials {
         U: Into<String>,
         P: Into<String>,
     {
-        Self(Arc::new(move || {
-            let login = ask();
-            Box::pin(async { login.await.map(|(user, password)| (user.into(), password.into())) })
-        }))
+        Self {
+            callback: Arc::new(move || {
+                let login = ask();
+                Box::pin(async { login.await.map(|(user, password)| (user.into(), password.into())) })
+            }),
+            last: Arc::default(),
+        }
     }
 
-    /// Runs the callback in its own task, so that a panic ends only that task.
-    pub(crate) async fn fetch(&self, time_limit: Duration) -> Result<(String, String), CredentialsError> {
-        let ask = Arc::clone(&self.0);
-        let task = AbortOnDropHandle::new(tokio::spawn(async move { ask().await }));
-        match timeout(time_limit, task).await {
-            Ok(Ok(login)) => login.map_err(CredentialsError::Failed),
-            Ok(Err(_)) => Err(CredentialsError::Panicked),
-            Err(_) => Err(CredentialsError::Timeout(time_limit)),
-        }
+    /// Returns a recent answer, or waits for the running call, or starts one. Needs a tokio
+    /// runtime. Cancel safe: the call runs to its end.
+    pub(crate) async fn fetch(&self) -> Result<Login, CredentialsError> {
+        let answer = {
+            let mut last = self.last.lock();
+            last.take_if(|answer| answer.peek().is_some_and(|(_, until)| Instant::now() >= *until));
+            last.get_or_insert_with(|| self.call()).clone()
+        };
+        answer.await.0
+    }
+
+    fn call(&self) -> Answer {
+        let (callback, started) = (Arc::clone(&self.callback), Instant::now());
+        let answer = async move {
+            // Run the callback in its own task, so that a panic ends only that task.
+            let task = AbortOnDropHandle::new(tokio::spawn(async move { callback().await }));
+            let login = match timeout(CALLBACK_TIMEOUT, task).await {
+                Ok(Ok(login)) => login.map_err(|error| CredentialsError::Failed(error.into())),
+                Ok(Err(_)) => Err(CredentialsError::Panicked),
+                Err(_) => Err(CredentialsError::Timeout),
+            };
+            let took = if login.is_ok() {
+                started.elapsed()
+            } else {
+                Duration::ZERO
+            };
+            (login, Instant::now() + ANSWER_LIFETIME + took)
+        };
+        let answer = answer.boxed().shared();
+        tokio::spawn(answer.clone());
+        answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Returns a callback that takes `seconds`, and whose password counts its calls.
+    fn counting(seconds: u64) -> Credentials {
+        let calls = AtomicUsize::new(0);
+        Credentials::new(move || {
+            let count = calls.fetch_add(1, Ordering::Relaxed) + 1;
+            sleep(Duration::from_secs(seconds)).map(move |()| Ok(("user", count.to_string())))
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_callback_is_called_once_a_second_however_many_connections_ask() {
+        let credentials = counting(0);
+        let ask = async |tenths: u64| {
+            sleep(Duration::from_millis(tenths * 100)).await;
+            credentials.fetch().await.unwrap().1
+        };
+        assert_eq!(join_all((0..150).map(ask)).await.last().unwrap(), "15");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_outlives_the_connection_that_started_it_but_not_thirty_seconds() {
+        let credentials = counting(29);
+        assert!(timeout(Duration::from_secs(3), credentials.fetch()).await.is_err());
+        sleep(Duration::from_secs(40)).await;
+        assert_eq!(credentials.fetch().now_or_never().unwrap().unwrap().1, "1");
+        assert!(matches!(counting(31).fetch().await, Err(CredentialsError::Timeout)));
     }
 }

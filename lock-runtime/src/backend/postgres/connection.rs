@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::{OptionFuture, try_join, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,6 +20,7 @@ use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply};
 use super::subscriptions::Subscriptions;
+use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
 use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
 
@@ -40,6 +41,7 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
 /// exists, and the server process id.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
+    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; the URL must lead to the primary, and the database user must not be read-only'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
@@ -76,10 +78,13 @@ impl Connection {
         topics: &Arc<Subscriptions>,
         longest: Duration,
     ) -> BackendResult<Self> {
+        // All endpoints have the same callback, which has a timeout of its own.
+        let login = OptionFuture::from(endpoints.first().map(Endpoint::login)).await;
+        let login = login.transpose()?.flatten();
         let mut attempts = FuturesUnordered::new();
         for endpoint in endpoints {
             let limit = longest.min(endpoint.connect_timeout.unwrap_or(longest));
-            attempts.push(timeout(limit, Self::open_one(endpoint, topics)));
+            attempts.push(timeout(limit, Self::open_one(endpoint, login.as_ref(), topics)));
         }
         let mut reported = no_reply(Applied::No);
         while let Some(attempt) = attempts.next().await {
@@ -92,9 +97,9 @@ impl Connection {
         Err(reported)
     }
 
-    async fn open_one(endpoint: &Endpoint, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
+    async fn open_one(endpoint: &Endpoint, login: Option<&Login>, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
         let writes = Arc::<Writes>::default();
-        let (client, mut messages) = endpoint.log_in(&writes).await?;
+        let (client, mut messages) = endpoint.log_in(login, &writes).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
         let driver = async move {

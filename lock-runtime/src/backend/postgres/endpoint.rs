@@ -4,8 +4,10 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::task::spawn_blocking;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::TlsStream;
@@ -15,7 +17,7 @@ use super::encryption::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use super::error::{classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
-use crate::backend::net::credentials::Credentials;
+use crate::backend::net::credentials::{Credentials, Login};
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
@@ -25,7 +27,6 @@ use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, c
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
-const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A logged-in connection: the `Client` sends queries, and the `Connection` must be polled to do
 /// their I/O. `T` is the TLS stream.
@@ -44,6 +45,7 @@ pub(super) struct Endpoint {
     credentials: Option<Credentials>,
     /// The `.pgpass` file, used only if no password was given.
     password_file: Option<PasswordFile>,
+    has_warned_of_plaintext: Arc<AtomicBool>,
 }
 
 impl Endpoint {
@@ -81,20 +83,28 @@ impl Endpoint {
             config: config.clone(),
             credentials: settings.credentials.clone(),
             password_file: password_file(&parameters, &config, host, port),
+            has_warned_of_plaintext: Arc::default(),
         };
         Ok(servers.into_iter().map(endpoint).collect())
+    }
+
+    /// Asks the `credentials` callback, if there is one.
+    pub(super) async fn login(&self) -> BackendResult<Option<Login>> {
+        let login = OptionFuture::from(self.credentials.as_ref().map(Credentials::fetch)).await;
+        login
+            .transpose()
+            .map_err(|error| BackendError::transient(error.to_string()))
     }
 
     /// Connects and logs in. As in libpq, a rejected attempt is repeated without TLS for
     /// `sslmode=prefer`, and with TLS for `sslmode=allow`.
     pub(super) async fn log_in(
         &self,
+        login: Option<&Login>,
         writes: &Arc<Writes>,
     ) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
         let mut config = self.config.clone();
-        if let Some(credentials) = &self.credentials {
-            let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
-            let (user, password) = login.map_err(|error| BackendError::transient(error.to_string()))?;
+        if let Some((user, password)) = login {
             config.user(user).password(password);
         } else if let Some(file) = self.password_file.clone()
             && let Ok(Some(password)) = spawn_blocking(move || file.password()).await
@@ -115,7 +125,7 @@ impl Endpoint {
         };
         let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode, writes).await {
             Ok(connected) => {
-                if began_tls {
+                if began_tls && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         reason = first.reason,
                         "connected to PostgreSQL without TLS, because the attempt with TLS failed; set `sslmode=verify-full` to forbid unencrypted connections"
@@ -283,6 +293,7 @@ fn password_file(parameters: &Parameters, config: &Config, host: &str, port: u16
     Some(PasswordFile {
         path: named.or_else(|| user_file(".pgpass", "pgpass.conf"))?,
         login: [host, &port.to_string(), config.get_dbname().unwrap_or(user), user].map(str::to_owned),
+        has_warned: Arc::default(),
     })
 }
 

@@ -27,8 +27,9 @@ pub(super) async fn run(connector: Arc<Connector>) {
         };
         connector.topics.set_listening(true);
         while timeout(PING_INTERVAL, &mut connection.driver).await.is_err() {
-            let ping = timeout(OPEN_TIMEOUT, connection.select::<bool>("SELECT true")).await;
-            if !matches!(ping, Ok(Ok(_))) {
+            // A former primary may stay up, and would never send a notification again.
+            let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
+            if !matches!(timeout(OPEN_TIMEOUT, is_read_only).await, Ok(Ok(false))) {
                 break;
             }
         }

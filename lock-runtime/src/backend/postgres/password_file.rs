@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A password file, and the login to look up in it.
 #[derive(Clone)]
@@ -9,6 +11,7 @@ pub(super) struct PasswordFile {
     pub(super) path: PathBuf,
     /// The host, port, database and user.
     pub(super) login: [String; 4],
+    pub(super) has_warned: Arc<AtomicBool>,
 }
 
 impl PasswordFile {
@@ -19,10 +22,13 @@ impl PasswordFile {
             return None;
         }
         if is_accessible(&self.path, 0o077) {
-            tracing::warn!(
-                path = %self.path.display(),
-                "ignoring the PostgreSQL password file, because other users can access it; run `chmod 600` on it"
-            );
+            // In an outage, this runs for every attempt to connect.
+            if !self.has_warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    path = %self.path.display(),
+                    "ignoring the PostgreSQL password file, because other users can access it; run `chmod 600` on it"
+                );
+            }
             return None;
         }
         find(&String::from_utf8_lossy(&fs::read(&self.path).ok()?), &self.login)

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batcher;
 use super::error::{classify, is_login_refused, no_reply, redis_error};
-use crate::backend::net::credentials::Credentials;
+use crate::backend::net::credentials::{ANSWER_LIFETIME, Credentials};
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
@@ -26,9 +26,6 @@ use crate::background::runtime::boxed;
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial backoff before retrying a rejected login. During a password rotation, the
-/// `credentials` callback may briefly return the old password.
-const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A new connection for commands. It closes once all of these fields are dropped.
 pub(crate) struct Opened {
@@ -116,22 +113,15 @@ impl Endpoint {
 
     /// Opens a connection for commands.
     pub(crate) async fn open(&self) -> BackendResult<Opened> {
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let mut delay = CREDENTIALS_RETRY_DELAY;
+        let last_attempt = Instant::now() + CONNECT_TIMEOUT - ANSWER_LIFETIME;
         loop {
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            let opened = match self.login_with_timeout(time_left).await {
-                Ok(login) => self.open_multiplexed(&login, deadline).await,
-                Err(failure) => Err(failure),
-            };
-            match opened {
+            let login = self.login().await?;
+            match self.open_multiplexed(&login, Instant::now() + CONNECT_TIMEOUT).await {
+                // During a password rotation, the callback may briefly return the old password.
                 Err(failure)
-                    if self.credentials.is_some()
-                        && is_login_refused(&failure)
-                        && Instant::now() + delay * 2 < deadline =>
+                    if self.credentials.is_some() && is_login_refused(&failure) && Instant::now() < last_attempt =>
                 {
-                    sleep(delay).await;
-                    delay *= 2;
+                    sleep(ANSWER_LIFETIME).await;
                 }
                 opened => return opened,
             }
@@ -147,14 +137,10 @@ impl Endpoint {
     }
 
     async fn login(&self) -> BackendResult<RedisConnectionInfo> {
-        self.login_with_timeout(CONNECT_TIMEOUT).await
-    }
-
-    async fn login_with_timeout(&self, timeout: Duration) -> BackendResult<RedisConnectionInfo> {
         let Some(credentials) = &self.credentials else {
             return Ok(self.login.clone());
         };
-        let (user, password) = credentials.fetch(timeout).await.map_err(|error| {
+        let (user, password) = credentials.fetch().await.map_err(|error| {
             let what = "could not get a user and password from the `credentials` callback";
             self.connect_failure("", what, error)
         })?;
