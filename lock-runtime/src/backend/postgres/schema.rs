@@ -37,10 +37,21 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     }
 }
 
+/// Switches to the group role through which this role may create the schema. A login role may be
+/// short-lived, and what it owns would be closed to the next one.
+const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), true) FROM (
+    SELECT grantee FROM aclexplode(coalesce(
+        (SELECT acldefault('n', relowner) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
+        (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_namespace WHERE nspname = 'distributed_lock'),
+        (SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datname = current_database())))
+    WHERE privilege_type = 'CREATE' AND grantee <> 0 AND current_setting('is_superuser') = 'off'
+        AND pg_has_role(grantee, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)
+    ORDER BY pg_get_userbyid(grantee) <> current_user, grantee LIMIT 1) owner";
+
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     // No BEGIN is needed, because statements sent in one message run in one transaction.
     // `RESET ALL` undoes the session settings that this connection may have made for lock requests.
-    let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
+    let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP}; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());
     };
