@@ -483,6 +483,10 @@ impl<'a> Call<'a> {
         if is_split && self.was_refused && timing.replied >= self.deadline {
             return Err(self.conflict(None));
         }
+        // A holder may have one of its votes on a server that is down, until its lease ends.
+        if is_split && self.options.wait.holder.is_some() {
+            self.failing_since = None;
+        }
         self.back_off(failure, timing)
     }
 

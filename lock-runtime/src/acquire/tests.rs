@@ -358,6 +358,16 @@ async fn a_wait_that_ends_with_a_split_vote_is_a_conflict_if_the_lock_was_held_m
 }
 
 #[tokio::test(start_paused = true)]
+async fn split_votes_end_the_wait_for_the_backend_but_not_that_for_a_holder() {
+    for (options, limit) in [(CallOptions::retry(), 35_000), (CallOptions::skip(), 10_000)] {
+        let splits = (0..1_000).map(|_| (AT_ONCE, failed(BackendErrorKind::Split, Applied::Unknown)));
+        let (outcome, took, _) = call(MockBackend::default().acquires(splits), &options).await;
+        assert!(outcome.unwrap_err().is_unavailable());
+        assert_eq!(took, ms(limit));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_call_that_is_refused_during_a_release_of_its_manager_asks_again_after_it() {
     // It waits for 700 ms, or for two round trips.
     for (latency, release_takes, sent_again) in [(10, 300, 300), (10, 1_000, 710), (400, 2_000, 1_200)] {

@@ -13,10 +13,11 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim holds a majority, or might if all servers had replied.
+    /// Another claim holds a majority.
     /// [`StoredLock::remaining`] is the time until the lock is free on a majority.
     Held(Option<StoredLock>),
-    /// The votes are split between competing claims, so that none of them can reach a majority.
+    /// No claim has a majority of the votes that have arrived. A server that is down counts for
+    /// nobody, or two rivals could each take the other for the holder.
     Split,
     /// Too few servers replied.
     Undecided,
@@ -107,7 +108,7 @@ impl VoteCount {
             VoteResult::Granted(self.grants)
         } else if answered < self.quorum {
             VoteResult::Undecided
-        } else if self.most_rival_votes() + (self.servers - answered) >= self.quorum && !self.busy_votes.is_empty() {
+        } else if self.most_rival_votes() >= self.quorum {
             VoteResult::Held(self.rival_votes().map(|(holder, _)| StoredLock {
                 value: String::from_utf8_lossy(holder).into_owned(),
                 remaining: self.time_until_majority_free(),
@@ -422,12 +423,11 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_may_have_a_majority_counts_as_the_holder() {
-        // The third server did not reply. It may have the second vote for `a`.
+    fn a_server_that_has_not_replied_counts_for_no_rival() {
         let unclear = vote_count(3, [busy("a", Some(3)), granted(1), none()]);
-        assert_eq!(unclear.result(), Some(held_by("a", Some(3))));
+        assert_eq!(unclear.result(), Some(VoteResult::Split));
         let five = vote_count(5, [busy("a", Some(3)), busy("b", Some(1)), granted(1), none(), none()]);
-        assert_eq!(five.result(), Some(held_by("b", Some(3))));
+        assert_eq!(five.result(), Some(VoteResult::Split));
         let cannot = vote_count(
             5,
             [busy("a", Some(3)), busy("b", Some(1)), granted(1), granted(2), none()],
