@@ -96,7 +96,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// ```text
 /// macro_rules! on_conflict_queue_is_for_free_functions_only { () => { ship }; }
 /// fn distributed_lock_run(__job_run: JobRun) -> Running {
-///     use ShownByDisplay as _; ..
+///     use ShownResult as _;
 ///     run_by_worker(async move {
 ///         let __arg0 = match State::read(&__DISTRIBUTED_LOCK_PARAMETER_0, &__job_run) {
 ///             Ok(__arg0) => __arg0,
@@ -104,7 +104,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 ///         };
 ///         ..
 ///         let __output = JobRun::within(&__job_run, on_conflict_queue_is_for_free_functions_only!()(__arg0, __arg1)).await;
-///         JobRun::ended(&__job_run, (&&&&Shown(&__output)).result());
+///         JobRun::ended(&__job_run, (&&&&&&Shown(&__output)).result());
 ///     })
 /// }
 /// ```
@@ -151,7 +151,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     let statements = quote_spanned! {mixed_site()=>
         #(#reads)*
         let __output = #private::queue::JobRun::within(&__job_run, #call).await;
-        #private::queue::JobRun::ended(&__job_run, (&&&&#private::queue::Shown(&__output)).result());
+        #private::queue::JobRun::ended(&__job_run, (&&&&&&#private::queue::Shown(&__output)).result());
     };
     // Give the block the span of the function's name, so that a "future is not `Send`" error points
     // there.
@@ -165,7 +165,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
         }
         fn distributed_lock_run(__job_run: #private::queue::JobRun) -> #private::queue::Running {
             #[allow(unused_imports)]
-            use #private::queue::{ShownByDebug as _, ShownByDisplay as _, ShownByType as _, ShownOtherwise as _};
+            use #private::queue::ShownResult as _;
             #running
         }
     }

@@ -399,6 +399,19 @@ impl fmt::Display for LostReason {
     }
 }
 
+/// Returns the message followed by its source chain, skipping sources whose text is already
+/// included.
+pub(crate) fn with_sources<E: std::error::Error + ?Sized>(error: &E) -> String {
+    let mut text = error.to_string();
+    for source in std::iter::successors(error.source(), |&error| error.source()) {
+        let source = source.to_string();
+        if !text.contains(&source) {
+            text.extend([": ", &source]);
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,8 +9,10 @@
 
 use std::any::{Any, type_name};
 use std::cell::RefCell;
+use std::error::Error;
 use std::fmt::{Debug, Display};
 use std::future::Future;
+use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +21,7 @@ use super::arguments::{Stored, Unreadable};
 use super::job_lease::JobLease;
 use super::registry::Function;
 use super::worker_state::WorkerState;
-use crate::error::{LockError, LostReason};
+use crate::error::{LockError, LostReason, with_sources};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
@@ -142,75 +144,58 @@ impl JobRun {
     }
 }
 
-/// Converts a function's output to `Result<(), String>`. An error is formatted with `Display` if
-/// possible, otherwise with `Debug`, otherwise as its type name.
+/// Converts a function's output to `Result<(), String>`. An error is formatted with its causes if
+/// possible, otherwise with `Display`, otherwise with `Debug`, otherwise as its type name.
 ///
-/// The generated code calls `(&&&&Shown(&output)).result()`. Method resolution removes one `&` at a
-/// time, so it picks the first of the four traits below that is implemented for the output's type
-/// (autoref specialization).
+/// The generated code calls `(&&&&&&Shown(&output)).result()`. Method resolution removes one `&` at
+/// a time, so it picks the first of the implementations below that fits the output's type (autoref
+/// specialization).
 pub struct Shown<'a, R>(pub &'a R);
 
-/// Converts a `Result` whose error implements `Display`.
-pub trait ShownByDisplay {
+/// The method that [`Shown`] selects.
+pub trait ShownResult {
     /// Returns `Ok(())` if the job's function returned `Ok`.
     ///
     /// # Errors
     ///
-    /// The function's error, formatted with `Display`.
+    /// The function's error as text.
     fn result(&self) -> Result<(), String>;
 }
 
-impl<T, E: Display> ShownByDisplay for &&&Shown<'_, Result<T, E>> {
+impl<T, E: Error> ShownResult for &&&&&Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
-        self.0.as_ref().map(drop).map_err(ToString::to_string)
+        self.0.as_ref().map(drop).map_err(with_sources)
     }
 }
 
-/// Converts a `Result` whose error implements `Debug`.
-pub trait ShownByDebug {
-    /// Returns `Ok(())` if the job's function returned `Ok`.
-    ///
-    /// # Errors
-    ///
-    /// The function's error, formatted with `Debug`.
-    fn result(&self) -> Result<(), String>;
+/// For `Box<dyn Error>`, and the errors of anyhow and eyre.
+impl<T, E: Deref<Target: Error>> ShownResult for &&&&Shown<'_, Result<T, E>> {
+    fn result(&self) -> Result<(), String> {
+        self.0.as_ref().map(drop).map_err(|error| with_sources(&**error))
+    }
 }
 
-impl<T, E: Debug> ShownByDebug for &&Shown<'_, Result<T, E>> {
+impl<T, E: Display> ShownResult for &&&Shown<'_, Result<T, E>> {
+    fn result(&self) -> Result<(), String> {
+        self.0.as_ref().map(drop).map_err(|error| format!("{error:#}"))
+    }
+}
+
+impl<T, E: Debug> ShownResult for &&Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
         self.0.as_ref().map(drop).map_err(|error| format!("{error:?}"))
     }
 }
 
-/// Converts any `Result`, using the type name of its error as the text.
-pub trait ShownByType {
-    /// Returns `Ok(())` if the job's function returned `Ok`.
-    ///
-    /// # Errors
-    ///
-    /// A text that names the type of the function's error.
-    fn result(&self) -> Result<(), String>;
-}
-
-impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
+impl<T, E> ShownResult for &Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
         let describe = |_: &E| format!("the function returned an error of type `{}`", type_name::<E>());
         self.0.as_ref().map(drop).map_err(describe)
     }
 }
 
-/// The fallback for an output that is not a `Result`. Such a return type already causes a compile
-/// error, and this trait avoids a second one.
-pub trait ShownOtherwise {
-    /// Always returns `Ok(())`.
-    ///
-    /// # Errors
-    ///
-    /// Never fails.
-    fn result(&self) -> Result<(), String>;
-}
-
-impl<R> ShownOtherwise for Shown<'_, R> {
+/// An output that is not a `Result` already causes a compile error, and this avoids a second one.
+impl<R> ShownResult for Shown<'_, R> {
     fn result(&self) -> Result<(), String> {
         Ok(())
     }
@@ -226,15 +211,27 @@ mod tests {
         #[derive(Debug)]
         struct OnlyDebug;
         struct Nothing;
+        #[derive(Debug, thiserror::Error)]
+        #[error("no invoice")]
+        struct Outer(#[source] std::io::Error);
 
-        assert_eq!((&&&&Shown(&Ok::<u8, &str>(1))).result(), Ok(()));
-        assert_eq!((&&&&Shown(&Err::<u8, _>("text"))).result(), Err("text".to_owned()));
+        let (outer, chain) = (
+            || Outer(std::io::Error::other("disk full")),
+            Err("no invoice: disk full".to_owned()),
+        );
+        assert_eq!((&&&&&&Shown(&Err::<u8, _>(outer()))).result(), chain);
         assert_eq!(
-            (&&&&Shown(&Err::<u8, _>(OnlyDebug))).result(),
+            (&&&&&&Shown(&Err::<u8, Box<dyn Error + Send + Sync>>(outer().into()))).result(),
+            chain
+        );
+        assert_eq!((&&&&&&Shown(&Ok::<u8, &str>(1))).result(), Ok(()));
+        assert_eq!((&&&&&&Shown(&Err::<u8, _>("text"))).result(), Err("text".to_owned()));
+        assert_eq!(
+            (&&&&&&Shown(&Err::<u8, _>(OnlyDebug))).result(),
             Err("OnlyDebug".to_owned())
         );
-        let unnamed = (&&&&Shown(&Err::<u8, _>(Nothing))).result();
+        let unnamed = (&&&&&&Shown(&Err::<u8, _>(Nothing))).result();
         assert!(unnamed.unwrap_err().contains("Nothing"));
-        assert_eq!((&&&&Shown(&7)).result(), Ok(()));
+        assert_eq!((&&&&&&Shown(&7)).result(), Ok(()));
     }
 }

@@ -41,7 +41,7 @@ pub mod private {
 
     pub use super::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
     pub use super::job_call::{Entered, JobCall};
-    pub use super::job_run::{JobRun, Shown, ShownByDebug, ShownByDisplay, ShownByType, ShownOtherwise};
+    pub use super::job_run::{JobRun, Shown, ShownResult};
     pub use super::registry::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
     };

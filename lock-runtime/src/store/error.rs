@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::fmt;
-use std::iter::successors;
 
 /// A failed request to a [`LockStore`](super::LockStore). The caller of the locked function gets
 /// its message in a [`LockError::Unavailable`](crate::LockError::Unavailable).
@@ -62,19 +61,6 @@ impl StoreError {
 
     pub(crate) fn is_unsupported(&self) -> bool {
         self.kind == Kind::Unsupported
-    }
-
-    /// Returns the message followed by its source chain, skipping sources whose text is already
-    /// included.
-    pub(crate) fn with_sources(&self) -> String {
-        let mut text = self.to_string();
-        for source in successors(self.source(), |error| Error::source(*error)) {
-            let source = source.to_string();
-            if !text.contains(&source) {
-                text.extend([": ", &source]);
-            }
-        }
-        text
     }
 }
 

@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use lock_runtime::__private::queue::{Shown, ShownByDebug, ShownByDisplay, ShownByType, ShownOtherwise};
+pub use lock_runtime::__private::queue::{Shown, ShownResult};
 
 thread_local! {
     static TAKEN: Cell<bool> = const { Cell::new(false) };

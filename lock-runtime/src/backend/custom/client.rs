@@ -12,6 +12,7 @@ use crate::backend::{
     Applied, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
 };
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::error::with_sources;
 use crate::fence::Fence;
 use crate::store::{LockRecord, LockStore, Ownership, StoreError};
 
@@ -126,7 +127,7 @@ pub(super) fn failed(error: StoreError) -> BackendError {
     BackendError {
         kind,
         applied,
-        reason: error.with_sources(),
+        reason: with_sources(&error),
         source: Some(error.into()),
     }
 }

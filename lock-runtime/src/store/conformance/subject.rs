@@ -123,7 +123,7 @@ impl<S: LockStore> Client<S> {
 
 pub(super) async fn request<T>(method: &str, request: impl Future<Output = Result<T, StoreError>>) -> Verdict<T> {
     match timeout(REQUEST_TIMEOUT, request).await {
-        Ok(reply) => reply.map_err(|error| format!("`{method}` failed: {}", error.with_sources())),
+        Ok(reply) => reply.map_err(|error| format!("`{method}` failed: {}", crate::error::with_sources(&error))),
         Err(_) => Err(format!("`{method}` has not returned after {REQUEST_TIMEOUT:?}")),
     }
 }
