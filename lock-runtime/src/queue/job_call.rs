@@ -134,7 +134,8 @@ impl<R> JobCall<R> {
                 let output = (self.returns.queued)(job.lease().ticket());
                 Ok(Entered::Over(Box::new(BodyOutcome::Refused(output))))
             }
-            (Err(LockError::Conflict { key, .. }), None) => {
+            // The holder may be an enclosing body, such as a job that schedules its next step.
+            (Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }), None) => {
                 self.taken = Some(key);
                 Ok(Entered::Taken)
             }

@@ -126,17 +126,6 @@ pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Resul
     Ok(Receipt::Shipped)
 }
 
-/// Calls [`ship`] while it holds the lock itself; gives what that said.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
-pub(crate) async fn ship_within(#[state] shop: &Shop, order: u64) -> Result<Outcome<String>, ShopError> {
-    let inner = ship(shop, order, "inner".to_owned(), Act::Note).await;
-    Err(ShopError::Refused(match inner {
-        Ok(outcome) => format!("the inner call is {outcome:?}"),
-        Err(ShopError::Lock(error)) if error.is_reentered() => format!("the inner call is reentered: {error}"),
-        Err(error) => format!("the inner call is another error: {error}"),
-    }))
-}
-
 /// Its lease is lost after a moment, whatever its body does.
 #[distributed_lock(
     key = "hasty:<order>",

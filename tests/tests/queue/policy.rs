@@ -3,8 +3,8 @@
 use lock_runtime::{JobState, LockManager, Outcome};
 use lock_tests::{Fixture, RedisServer, Stopwatch, each_backend, eventually};
 
-use crate::functions::{Receipt, ship, ship_by_default, ship_soon, ship_unspeakable, ship_with_receipt, ship_within};
-use crate::support::{ANSWER, Act, LATE, SOON, Shop, ShopError, counts, dead, done, hold, key, soon, stored, waiting};
+use crate::functions::{Receipt, ship, ship_by_default, ship_soon, ship_unspeakable, ship_with_receipt};
+use crate::support::{ANSWER, Act, LATE, SOON, Shop, ShopError, counts, done, hold, key, soon, stored, waiting};
 
 #[tokio::test]
 async fn a_free_lock_lets_the_body_run_at_once_and_nothing_is_stored() {
@@ -150,35 +150,6 @@ async fn every_call_has_a_ticket_of_its_own() {
         let second = shop.store(7, "same", Act::Note).await;
         assert_ne!(first, second);
         assert_eq!(counts(fixture.manager()).await, [0, 2, 0, 0]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_call_from_a_body_that_holds_the_lock_is_reentered_and_not_stored() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let said = ship_within(&shop, 7).await.unwrap_err().to_string();
-        assert!(said.contains("the inner call is reentered"), "{said}");
-        assert_eq!(shop.begun(), [""; 0]);
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_call_from_a_stored_body_that_holds_the_lock_is_reentered_too() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = ship_within(&shop, 7).await.unwrap().ticket().unwrap();
-        let worker = shop.work(fixture.manager());
-        guard.release().await.unwrap();
-        let call = dead(fixture.manager(), ticket).await;
-        let said = call.last_error().unwrap();
-        assert!(said.contains("the inner call is reentered"), "{said}");
-        assert_eq!(counts(fixture.manager()).await, [0, 0, 0, 1]);
-        worker.stop().await;
     })
     .await;
 }
