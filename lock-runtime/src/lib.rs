@@ -21,6 +21,7 @@
 //! | `once` | yes | the option `once`, for idempotency keys; `queue` and `postgres` include it: [`guide::lock_modes`] |
 //! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
+//! | `cron` | no | `LockRequest::cron`, for periodic jobs with a cron expression: [`guide::periodic_jobs`] |
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |

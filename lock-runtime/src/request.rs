@@ -36,6 +36,8 @@ pub struct LockRequest {
     manager: LockManager,
     keys: Keys,
     options: CallOptions,
+    /// Only periodic jobs take it.
+    pub(crate) attempts: Option<u32>,
     #[cfg(feature = "once")]
     fingerprint: Option<Fingerprint>,
 }
@@ -78,6 +80,7 @@ impl LockManager {
             manager: self.clone(),
             keys,
             options: CallOptions::retry().site(file, file),
+            attempts: None,
             #[cfg(feature = "once")]
             fingerprint: None,
         }
@@ -207,9 +210,16 @@ impl LockRequest {
         self
     }
 
+    fn refuse_attempts(&self) -> Result<(), LockError> {
+        let reason = "it only applies to `every` and `cron`; remove it, and use `wait` to retry an acquire";
+        let refuse = |_| Err(LockError::invalid_option(Some(self.keys.first()), "attempts", reason));
+        self.attempts.map_or(Ok(()), refuse)
+    }
+
     /// Splits the request into its parts, for the methods that cache no result. Fails if a
     /// fingerprint is set, because only `run_once` uses it.
     pub(crate) fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
+        self.refuse_attempts()?;
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
             return Err(LockError::invalid_option(
@@ -336,6 +346,7 @@ impl LockRequest {
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
         self.keys.check()?;
+        self.refuse_attempts()?;
         let options = &self.options;
         let key = self.keys.first().clone();
         let contradicts = [

@@ -306,7 +306,12 @@ impl Proxy {
 
     /// From now on new connections lead to `server`; those of now stay where they are.
     pub fn lead_to(&self, server: &RedisServer) {
-        *self.shared.upstream.lock().unwrap() = address_of(server.port());
+        self.lead_to_port(server.port());
+    }
+
+    /// The same for any server on this machine.
+    pub fn lead_to_port(&self, port: u16) {
+        *self.shared.upstream.lock().unwrap() = address_of(port);
     }
 
     /// How many connections were made through this proxy so far.

@@ -206,7 +206,7 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
     clippy_with(shell, "serde")?;
-    clippy_with(shell, "metrics,postgres,tower")
+    clippy_with(shell, "cron,metrics,postgres,tower")
 }
 
 fn postgres_alone(shell: &Shell) -> Result<()> {

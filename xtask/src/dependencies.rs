@@ -72,7 +72,7 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
         "clippy",
         "--workspace",
         "--features",
-        "lock-runtime/tls-ring,lock-runtime/postgres",
+        "lock-runtime/tls-ring,lock-runtime/postgres,lock-runtime/cron",
         "--",
         "-D",
         "warnings",

@@ -119,60 +119,6 @@ async fn sqlx_ties_a_transaction_and_stores_a_call() -> Result<(), Error> {
     Ok(())
 }
 
-#[distributed_lock(key = "report:<due>", on_conflict = "retry", once = "7 days")]
-async fn write_report(pool: &sqlx::PgPool, due: &str) -> Result<(), Error> {
-    sqlx::query("INSERT INTO reports VALUES ($1)")
-        .bind(due)
-        .execute(pool)
-        .await?;
-    Ok(())
-}
-
-/// Every replica runs this, for example with the pattern "0 6 * * MON-FRI".
-async fn schedule_reports(pool: &sqlx::PgPool, pattern: &str) -> Result<(), Error> {
-    let (cron, now) = (pattern.parse::<croner::Cron>()?, chrono::Utc::now);
-    let mut next = cron.find_next_occurrence(&now(), false)?;
-    loop {
-        tokio::time::sleep((next - now()).to_std().unwrap_or_default()).await;
-        let due = next.format("%Y%m%dT%H%M%SZ").to_string();
-        next = cron.find_next_occurrence(&next.max(now()), false)?;
-        while let Err(error) = write_report(pool, &due).await {
-            eprintln!("the report {due} is not written yet: {error}");
-            if now() >= next {
-                break;
-            }
-            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-        }
-    }
-}
-
-#[tokio::test]
-async fn three_replicas_write_each_report_once() -> Result<(), Error> {
-    let server = PostgresServer::start();
-    server.sql("SET ROLE shop; CREATE TABLE reports (due text)");
-    let _guard = LockManager::connect(server.url()).await?.set_default();
-    let pool = sqlx::PgPool::connect(&server.url()).await?;
-    let replica = || schedule_reports(&pool, "* * * * * *");
-    let count = async || {
-        let query = sqlx::query_as::<_, (i64, i64)>("SELECT count(*), count(DISTINCT due) FROM reports");
-        query.fetch_one(&pool).await
-    };
-    let three_reports = tokio::time::timeout(std::time::Duration::from_secs(60), async {
-        while count().await?.1 < 3 {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-        count().await
-    });
-    tokio::select! {
-        ended = async { tokio::try_join!(replica(), replica(), replica()) } => panic!("{ended:?}"),
-        counted = three_reports => {
-            let (rows, reports) = counted??;
-            assert_eq!(rows, reports);
-        }
-    }
-    Ok(())
-}
-
 async fn tie_with_diesel(connection: &mut AsyncPgConnection) -> Result<(), Error> {
     let tie = Tie::current()?;
     diesel::sql_query(Tie::SQL)

@@ -35,6 +35,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::admin::Admin;
@@ -49,7 +50,7 @@ pub(crate) use self::error::{
 };
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
-pub(crate) use self::schedule_store::{LastSuccess, NewSuccess, ScheduleStatus, ScheduleStore};
+pub(crate) use self::schedule_store::{NewRecord, Record, RecordKind, ScheduleStore};
 pub(crate) use self::subscription::{Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -62,6 +63,15 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
+/// The replies to a renewal, each with the index of its claim.
+pub(crate) type Renewals<'a> = BoxStream<'a, (usize, BackendResult<Renewed>)>;
+
+/// Turns the replies to one request, which are in the order of the claims, into [`Renewals`].
+pub(crate) fn renewed_together<'a>(
+    replies: impl Future<Output = Vec<BackendResult<Renewed>>> + Send + 'a,
+) -> Renewals<'a> {
+    Box::pin(stream::once(replies).flat_map(|replies| stream::iter(replies).enumerate()))
+}
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Acquired {
@@ -309,13 +319,10 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resets the ttl of each claim that still holds its lock, and returns one reply per claim, in
-    /// order. Each claim must have exactly one key.
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>>;
+    /// Resets the ttl of each claim that still holds its lock, and yields one reply per claim as
+    /// soon as it is known: a key or node that hangs must not delay the others. Each claim must
+    /// have exactly one key.
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a>;
 
     /// Releases the lock if `claim` holds it, removes the claim from the wait queue, and notifies
     /// the waiters. The claim must have exactly one key.

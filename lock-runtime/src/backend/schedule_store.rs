@@ -1,59 +1,76 @@
-//! The trait for backends that store the last success of a periodic job.
+//! The trait for backends that store the records of periodic jobs.
 
 use std::time::Duration;
 
 use super::BackendFuture;
 
-/// Keeps one record for each periodic job, under the name of the job's lock.
+/// Keeps one record of each kind for a periodic job, under the name of the job's lock. Times are
+/// milliseconds since 1970, by the server's clock.
 pub(crate) trait ScheduleStore: Send + Sync {
-    /// Reads the server's clock and the job's last success in one step.
-    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus>;
+    /// Returns the server's time and the record.
+    fn read<'a>(
+        &'a self,
+        name: &'a str,
+        kind: RecordKind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, (u64, Option<Record>)>;
 
-    /// Records a successful run, unless the run for the same or a later tick (due time) is already
-    /// recorded. This is safe even after the job's lock was lost: the run did succeed, so the
-    /// record only keeps other replicas from repeating it.
-    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()>;
+    /// Replaces the record, unless it has the same or a larger number. So a late or repeated write
+    /// does no harm, even after the job's lock was lost.
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()>;
 
     /// Deletes the record. Returns true if there was one.
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
+    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool>;
 }
 
-pub(crate) struct ScheduleStatus {
-    /// The server's time, in milliseconds since 1970.
-    pub(crate) now_ms: u64,
-    pub(crate) last: Option<LastSuccess>,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum RecordKind {
+    /// The last successful run. Its number is the tick, and its text `<period_ms> <owner>`. The
+    /// period of a cron job is 0.
+    Success,
+    /// The last attempt. Its number grows with each write, and its text is `<tick_ms> <attempts>`.
+    Attempt,
 }
 
-pub(crate) struct NewSuccess {
-    pub(crate) tick_ms: u64,
-    pub(crate) period_ms: u64,
-    pub(crate) owner: String,
+impl RecordKind {
+    #[cfg(any(feature = "redis", feature = "postgres"))]
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Success => "success",
+            Self::Attempt => "attempt",
+        }
+    }
+}
+
+pub(crate) struct NewRecord {
+    pub(crate) kind: RecordKind,
+    pub(crate) number: u64,
+    pub(crate) text: String,
     /// How long the server keeps the record.
+    #[cfg_attr(
+        not(any(feature = "redis", feature = "postgres")),
+        expect(dead_code, reason = "memory keeps it")
+    )]
     pub(crate) retention_ms: u64,
 }
 
-/// The last successful run of a periodic job. Times are milliseconds since 1970, by the server's
-/// clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LastSuccess {
-    pub(crate) tick_ms: u64,
-    pub(crate) finished_ms: u64,
-    pub(crate) period_ms: u64,
-    /// The owner label of the replica that ran the job.
-    pub(crate) owner: String,
+pub(crate) struct Record {
+    pub(crate) number: u64,
+    pub(crate) written_ms: u64,
+    pub(crate) text: String,
 }
 
-impl LastSuccess {
-    /// Parses a stored record of the form `<tick_ms> <finished_ms> <period_ms> <owner>`.
+impl Record {
+    /// Parses the stored form, `<number> <written_ms> <text>`.
+    #[cfg(any(feature = "redis", feature = "postgres"))]
     pub(crate) fn parse(record: &str) -> Option<Self> {
-        let mut fields = record.splitn(4, ' ');
-        let mut number = || fields.next()?.parse().ok();
+        let mut fields = record.splitn(3, ' ');
         Some(Self {
-            tick_ms: number()?,
-            finished_ms: number()?,
-            period_ms: number()?,
-            owner: fields.next()?.to_owned(),
+            number: fields.next()?.parse().ok()?,
+            written_ms: fields.next()?.parse().ok()?,
+            text: fields.next()?.to_owned(),
         })
     }
 }

@@ -11,7 +11,7 @@ use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
 use super::status::{Status, is_standby};
 use super::target::{Candidate, Target};
 use super::{CliError, Outcome};
-use crate::backend::LastSuccess;
+use crate::backend::Record;
 use crate::cached_result::CachedResult;
 use crate::encoding::object;
 use crate::error::LockError;
@@ -140,7 +140,7 @@ impl Report {
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
         let result = or_empty(result, "cached result", &mut failures);
-        let last_success = or_empty(last_success, "last success", &mut failures);
+        let last_success = or_empty(last_success, "last success", &mut failures).and_then(LastSuccess::new);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
         let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
@@ -298,17 +298,37 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
     }
 }
 
+/// The last successful run of a periodic job. Times are milliseconds since 1970.
+struct LastSuccess {
+    tick_ms: u64,
+    finished_ms: u64,
+    /// `None` for a cron job.
+    period: Option<Duration>,
+    owner: String,
+}
+
+impl LastSuccess {
+    fn new(record: Record) -> Option<Self> {
+        let (period_ms, owner) = record.text.split_once(' ')?;
+        Some(Self {
+            tick_ms: record.number,
+            finished_ms: record.written_ms,
+            period: Some(Duration::from_millis(period_ms.parse().ok()?)).filter(|period| !period.is_zero()),
+            owner: owner.to_owned(),
+        })
+    }
+}
+
 fn print_success(success: &LastSuccess) -> io::Result<()> {
-    let period = humantime::format_duration(Duration::from_millis(success.period_ms));
+    let period = success.period.map(humantime::format_duration);
+    let schedule = period.map_or("on a cron schedule".to_owned(), |period| format!("every {period}"));
     let finished = system_time(success.finished_ms);
-    print_line(format!(
-        "\nLast success of the periodic job, which runs every {period}:"
-    ))?;
+    print_line(format!("\nLast success of the periodic job, which runs {schedule}:"))?;
     print_line(format!("  for the tick {}", date(system_time(success.tick_ms))))?;
     let ago = duration(age(finished));
     let owner = printable(&success.owner);
     print_line(format!("  finished at {} ({ago} ago) on {owner}", date(finished)))?;
-    match missed_ticks(success) {
+    match missed_ticks(success).unwrap_or_default() {
         0 => {}
         1 => print_line("  1 tick has passed without a success since then")?,
         ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
@@ -320,7 +340,7 @@ fn success_json(success: &LastSuccess) -> Value {
     json!({
         "tick": timestamp(system_time(success.tick_ms)),
         "finished_at": timestamp(system_time(success.finished_ms)),
-        "period_seconds": Duration::from_millis(success.period_ms).as_secs_f64(),
+        "period_seconds": success.period.as_ref().map(Duration::as_secs_f64),
         "owner": success.owner,
         "missed_ticks": missed_ticks(success),
     })
@@ -328,9 +348,9 @@ fn success_json(success: &LastSuccess) -> Value {
 
 /// Returns how many runs of the periodic job were missed since `success`, by the local clock. The
 /// current period does not count, because its run can still succeed.
-fn missed_ticks(success: &LastSuccess) -> u64 {
-    let periods = millis(age(system_time(success.tick_ms))).checked_div(success.period_ms);
-    periods.unwrap_or_default().saturating_sub(1)
+fn missed_ticks(success: &LastSuccess) -> Option<u64> {
+    let periods = millis(age(system_time(success.tick_ms))).checked_div(millis(success.period?))?;
+    Some(periods.saturating_sub(1))
 }
 
 fn system_time(unix_ms: u64) -> SystemTime {

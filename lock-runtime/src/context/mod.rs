@@ -1,6 +1,7 @@
 //! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
 pub(crate) mod outage_log;
+pub(crate) mod warnings;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use crate::backend::{Backend, Capabilities, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
+use crate::context::warnings::Warnings;
 use crate::error::LockError;
 use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
@@ -51,6 +53,7 @@ pub(crate) struct ManagerContext {
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
     pub(crate) outage: Outage,
+    pub(crate) warnings: Warnings,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     differing_permits: Mutex<LogThrottle>,
     /// For each function, the earliest time of the next warning that its body was cancelled.
@@ -85,6 +88,7 @@ impl ManagerContext {
             default_ttl: DEFAULT_TTL,
             default_wait: None,
             outage: Outage::default(),
+            warnings: Warnings::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),
             cancelled_bodies: Mutex::default(),

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 
 use crate::background::backoff::JitteredBackoff;
-use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
+use crate::context::warnings::Warning;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
@@ -26,7 +26,6 @@ pub(super) struct Candidate {
     pub(super) background: Arc<BackgroundRuntime>,
     /// The keys without the namespace.
     keys: Keys,
-    refusals: LogThrottle,
     delays: JitteredBackoff,
 }
 
@@ -41,7 +40,6 @@ impl Candidate {
             background: manager.0.background(keys.first())?,
             manager,
             keys,
-            refusals: LogThrottle::default(),
             delays: JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
         })
     }
@@ -68,8 +66,8 @@ impl Candidate {
 
     /// Logs a failed request with rate limiting, and waits before the next one.
     pub(super) async fn back_off(&mut self, reason: &str) {
-        if self.refusals.is_due(self.background.clock.now()) {
-            telemetry::candidate_refused(self.key(), self.context().redact_keys, reason);
+        if let Some(suppressed) = self.context().warnings.admit(Warning::CandidateRefused) {
+            telemetry::candidate_refused(self.key(), self.context().redact_keys, reason, suppressed);
         }
         self.background.sleep(self.delays.next()).await;
     }

@@ -1,10 +1,9 @@
 //! `every`: periodic jobs that succeed once per tick, on any one replica.
 //!
-//! A tick is a time at which the job is due. The server stores the last tick that succeeded. Each
-//! replica sleeps until the next tick, and then tries to acquire the lock. The replica that gets it
-//! checks that the tick has still not succeeded, runs the job, and records the success before it
-//! releases the lock. The other replicas poll until they see that success, and run the job
-//! themselves if the lock becomes free before then.
+//! A tick is a time at which the job is due. The server stores the last tick that succeeded, and
+//! the last attempt. Each replica sleeps until the next tick or the end of the backoff, and then
+//! tries to acquire the lock. The replica that gets it checks the records again, counts its
+//! attempt, runs the job, and records the outcome before it releases the lock.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -14,14 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt;
+use futures_util::future::try_join;
 use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
-use crate::backend::{NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, retry_transient};
+use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleStore, retry_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
-use crate::error::{LockError, LostReason};
+use crate::context::warnings::Warning;
+use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
@@ -37,14 +38,25 @@ const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// which could make a frequent job miss ticks. It joins the queue eventually, because polling alone
 /// may never get a lock that other calls keep busy.
 const MAX_POLLING: Duration = Duration::from_secs(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The delay after the first attempt of a tick, which doubles after each one, and its limit.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
 /// A sleeping replica reads the server's clock again after this long, because clocks drift.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
-/// The server keeps the record of the last successful run for two periods plus this duration, so
+/// The server keeps the records of a job for two periods plus this duration, so
 /// that operators can see when a job stopped running.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl LockRequest {
+    /// Limits how often [`every`](Self::every) or `cron` runs the job for one tick, counted over
+    /// all replicas. An attempt counts from its start, so a crash uses one, too. Must be at least
+    /// 1. Default: no limit; attempts go on until the next tick is due.
+    ///
+    /// The other methods return [`LockError::InvalidOption`] if this is set.
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.attempts = Some(attempts);
+        self
+    }
+
     /// Runs `job` once per `period`, on one of the replicas that call this method with the same
     /// key. A failed run is retried. Returns `Ok` when the manager shuts down.
     ///
@@ -64,8 +76,9 @@ impl LockRequest {
     ///   Older ticks are skipped, and so are ticks that pass during a long run or an outage.
     /// - Runs never overlap, and no tick runs after a later one has succeeded. As with
     ///   [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
-    /// - After an `Err`, a panic, a lost lease or a crash, some replica retries with backoff until
-    ///   the next tick is due. Failures are logged as warnings.
+    /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
+    ///   is due, or up to [`attempts`](Self::attempts). The backoff starts at 1 s, and doubles up
+    ///   to an hour. The lock is free in between. Failures are logged as warnings.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
     /// - During a shutdown, no new run starts. The current run has the grace period to finish.
@@ -79,7 +92,7 @@ impl LockRequest {
     /// These errors are returned before `job` is called. An outage is not an error.
     ///
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
-    ///   milliseconds.
+    ///   milliseconds, or if `attempts` is 0.
     /// - [`LockError::InvalidOption`] if the request has several keys, or sets
     ///   [`wait`](Self::wait), [`shared`](Self::shared), [`permits`](Self::permits),
     ///   [`reentrant`](Self::reentrant), [`hold_at_least`](Self::hold_at_least) or
@@ -91,56 +104,123 @@ impl LockRequest {
     ///
     /// If the future is dropped, first the current run is dropped, then the lock is released. Once
     /// a run has returned `Ok`, its success is recorded even if the future is dropped.
-    pub async fn every<F, E>(self, period: Duration, mut job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
+    pub async fn every<F, E>(self, period: Duration, job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
     where
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        let mut schedule = Schedule::new(self, period)?;
-        let context = Arc::clone(schedule.candidate.context());
-        loop {
-            let (handle, tick) = match until_shutdown(&context, schedule.next_run()).await {
-                None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
-                Some(next) => next?,
-            };
-            // Declare `handle` before `body`, so that dropping this future cancels the job before
-            // releasing the lock.
-            let mut handle = Some(handle);
-            // Store the job's result outside `body`. `run_while_held` discards the body's output if
-            // the lease has just expired, but a successful run must still be recorded.
-            let mut outcome = None;
-            let lost = {
-                let body = pin!(async {
-                    let time = UNIX_EPOCH + Duration::from_millis(tick.ms);
-                    // `{error:#}` makes anyhow and eyre include the error's causes.
-                    let attempt = async { job(time).await.map_err(|error| format!("{error:#}")) };
-                    let caught = AssertUnwindSafe(attempt).catch_unwind().await;
-                    outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
-                });
-                run_while_held(&mut handle, OnLost::Abort, body).await.err()
-            };
-            match outcome {
-                Some(Ok(())) => schedule.record(tick, handle).await,
-                Some(Err(error)) => schedule.back_off(tick, handle, lost, &error).await,
-                None => schedule.back_off(tick, handle, lost, "the lease was lost").await,
-            }
+        let ticks = if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
+            let reason = format!(
+                "{period:?} cannot be used; the period must be a whole number of milliseconds between 1 ms and 100 years"
+            );
+            Err(("period", reason))
+        } else {
+            Ok(Ticks::Every(millis(period)))
+        };
+        run(self, ticks, job).await
+    }
+}
+
+/// When a job is due. Times are milliseconds since 1970, by the server's clock.
+pub(super) enum Ticks {
+    Every(u64),
+    #[cfg(feature = "cron")]
+    Cron(Box<super::cron::Calendar>),
+}
+
+impl Ticks {
+    /// Returns the latest tick that is not after `now_ms`, and the next one.
+    fn around(&self, now_ms: u64) -> (u64, u64) {
+        match self {
+            Self::Every(period) => (now_ms / period * period, (now_ms / period + 1) * period),
+            // A schedule that occurs at all recurs until the calendar ends, in thousands of years.
+            #[cfg(feature = "cron")]
+            Self::Cron(calendar) => calendar.around(now_ms).unwrap_or((0, now_ms + millis(MAX_DURATION))),
+        }
+    }
+
+    /// Returns `None` for a cron job.
+    const fn period_ms(&self) -> Option<u64> {
+        match self {
+            Self::Every(period) => Some(*period),
+            #[cfg(feature = "cron")]
+            Self::Cron(_) => None,
         }
     }
 }
 
-/// A tick that is due and has not succeeded yet.
-#[derive(Clone, Copy)]
-struct Tick {
-    /// Milliseconds since 1970, by the server's clock.
-    ms: u64,
-    /// When this replica first saw that the tick was due.
-    noticed: BootInstant,
-    /// When the next tick is due.
-    ends: BootInstant,
+/// Runs the job until a shutdown. An error in `ticks` names the invalid option, and the reason.
+pub(super) async fn run<F, E>(
+    request: LockRequest,
+    ticks: Result<Ticks, (&'static str, String)>,
+    mut job: impl FnMut(SystemTime) -> F,
+) -> Result<(), LockError>
+where
+    F: Future<Output = Result<(), E>>,
+    E: Display,
+{
+    let mut schedule = Schedule::new(request, ticks)?;
+    let context = Arc::clone(schedule.candidate.context());
+    loop {
+        let (handle, attempt) = match until_shutdown(&context, schedule.next_run()).await {
+            None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
+            Some(next) => next?,
+        };
+        // Declare `handle` before `body`, so that dropping this future cancels the job before
+        // releasing the lock.
+        let mut handle = Some(handle);
+        // Store the job's result outside `body`. `run_while_held` discards the body's output if the
+        // lease has just expired, but a successful run must still be recorded.
+        let mut outcome = None;
+        {
+            let body = pin!(async {
+                let time = UNIX_EPOCH + Duration::from_millis(attempt.tick_ms);
+                // `{error:#}` makes anyhow and eyre include the error's causes.
+                let running = async { job(time).await.map_err(|error| format!("{error:#}")) };
+                let caught = AssertUnwindSafe(running).catch_unwind().await;
+                outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
+            });
+            let _outcome_tells = run_while_held(&mut handle, OnLost::Abort, body).await;
+        }
+        match outcome.unwrap_or_else(|| Err("the lease was lost".to_owned())) {
+            Ok(()) => schedule.record_success(attempt, handle).await,
+            Err(error) => schedule.record_failure(attempt, handle, &error).await,
+        }
+    }
+}
+
+/// A run of the job, as the server records it.
+#[derive(Clone, Copy, Default)]
+struct Attempt {
+    /// The number of the record. It grows by two with each attempt, whose failure gets the number
+    /// in between.
+    number: u64,
+    tick_ms: u64,
+    /// 1 for the first attempt of a tick. 0 for the record of a new cron job, which says that no
+    /// tick up to `tick_ms` is due.
+    count: u32,
+}
+
+impl Attempt {
+    /// Returns the attempt, and when it began or failed.
+    fn parse(record: &Record) -> Option<(Self, u64)> {
+        let (tick_ms, count) = record.text.split_once(' ')?;
+        let attempt = Self {
+            number: record.number,
+            tick_ms: tick_ms.parse().ok()?,
+            count: count.parse().ok()?,
+        };
+        Some((attempt, record.written_ms))
+    }
+
+    fn backoff(self) -> Duration {
+        let factor = 2_u32.saturating_pow(self.count.saturating_sub(1));
+        BACKOFF.0.saturating_mul(factor).min(BACKOFF.1)
+    }
 }
 
 enum Next {
-    Run(Tick),
+    Run(Attempt),
     Sleep(Duration),
 }
 
@@ -151,25 +231,33 @@ struct Schedule {
     store: Arc<dyn ScheduleStore>,
     /// The key with the namespace.
     key: Key,
+    ticks: Ticks,
+    max_attempts: u32,
+    /// The server's time when this replica first read it.
+    first_read_ms: Option<u64>,
+    /// The time from the latest tick to the next, at the last read.
     period: Duration,
-    /// The last tick that was due. A retry of the same tick keeps its `noticed` time, from which
-    /// the retry delay is computed.
-    tick: Option<Tick>,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
     /// when no tick is due.
     polling_since: Option<BootInstant>,
+    /// The last run on this replica has failed. It lets the others go first once, because the job
+    /// may be failing only here.
+    must_yield: bool,
     clock_warnings: LogThrottle,
 }
 
 impl Schedule {
-    fn new(request: LockRequest, period: Duration) -> Result<Self, LockError> {
+    fn new(mut request: LockRequest, ticks: Result<Ticks, (&'static str, String)>) -> Result<Self, LockError> {
+        let max_attempts = request.attempts.take().unwrap_or(u32::MAX);
         let (manager, keys, options) = request.without_result()?;
         let options = options.periodic(&keys)?;
-        if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
-            let reason = format!(
-                "{period:?} cannot be used; the period must be a whole number of milliseconds between 1 ms and 100 years"
-            );
-            return Err(LockError::invalid_option(Some(keys.first()), "period", reason));
+        let invalid = |(option, reason)| LockError::invalid_option(Some(keys.first()), option, reason);
+        let ticks = ticks.map_err(invalid)?;
+        if max_attempts == 0 {
+            return Err(invalid((
+                "attempts",
+                "with 0 the job would never run; use at least 1".to_owned(),
+            )));
         }
         let candidate = Candidate::new(manager, keys, &options)?;
         let mut key = candidate.key().clone();
@@ -179,9 +267,12 @@ impl Schedule {
             candidate,
             options,
             key,
-            period,
-            tick: None,
+            ticks,
+            max_attempts,
+            first_read_ms: None,
+            period: Duration::ZERO,
             polling_since: None,
+            must_yield: false,
             clock_warnings: LogThrottle::default(),
         })
     }
@@ -194,8 +285,9 @@ impl Schedule {
         (self.period / 20).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)
     }
 
-    /// Waits until a tick is due and this replica holds the lock. Cancel safe.
-    async fn next_run(&mut self) -> Result<(LeaseHandle, Tick), LockError> {
+    /// Waits until an attempt is due, this replica holds the lock, and the server has counted the
+    /// attempt. Cancel safe.
+    async fn next_run(&mut self) -> Result<(LeaseHandle, Attempt), LockError> {
         // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
         // the loop would otherwise spin without yielding.
         while !self.candidate.context().is_closed_to(Caller::Outside) {
@@ -209,12 +301,15 @@ impl Schedule {
         Err(LockError::ShutDown { key: None })
     }
 
-    /// Acquires the lock if a tick is due. Returns `Ok(Err(delay))` if no tick is due or the lock
+    /// Acquires the lock if an attempt is due. Returns `Ok(Err(delay))` if none is due or the lock
     /// is held; try again after `delay`.
-    async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Tick), Duration>, LockError> {
+    async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Attempt), Duration>, LockError> {
         if let Next::Sleep(delay) = self.read().await? {
             self.polling_since = None;
             return Ok(Err(delay));
+        }
+        if std::mem::take(&mut self.must_yield) {
+            return Ok(Err(self.poll_interval()));
         }
         let now = self.now();
         let options = match now.since(*self.polling_since.get_or_insert(now)) {
@@ -230,65 +325,115 @@ impl Schedule {
         self.polling_since = None;
         // Check the schedule again under the lock, because the previous holder may have just
         // completed this tick.
-        let not_run = match self.read().await {
-            Ok(Next::Run(tick)) => return Ok(Ok((handle, tick))),
+        let started = match self.read().await {
+            Ok(Next::Run(attempt)) => self.write_attempt(attempt).await.map(|()| Ok(attempt)),
             Ok(Next::Sleep(delay)) => Ok(Err(delay)),
             Err(error) => Err(error),
         };
-        drop(handle.release());
-        not_run
+        if !matches!(started, Ok(Ok(_))) {
+            drop(handle.release());
+        }
+        Ok(started?.map(|attempt| (handle, attempt)))
     }
 
-    /// Asks the server whether a tick is due.
+    /// Asks the server whether an attempt is due.
     async fn read(&mut self) -> Result<Next, LockError> {
         let deadline = Deadline::after(&self.candidate.background, REPLY_TIMEOUT);
-        let status = || self.store.status(self.key.name(), deadline.left());
-        let status = unconstrained(retry_transient(&deadline, status)).await;
-        let ScheduleStatus { now_ms, last } = status.map_err(|failure| failure.into_lock_error(&self.key))?;
-        let (now, into_period) = (self.now(), now_ms % millis(self.period));
-        let (ms, left) = (now_ms - into_period, self.period - Duration::from_millis(into_period));
-        if let Some(last) = last.filter(|last| last.tick_ms >= ms) {
-            if last.tick_ms > now_ms && self.clock_warnings.is_due(now) {
+        let (store, name, deadline) = (&self.store, self.key.name(), &deadline);
+        let read = |kind| retry_transient(deadline, move || store.read(name, kind, deadline.left()));
+        let records = unconstrained(try_join(read(RecordKind::Success), read(RecordKind::Attempt))).await;
+        let ((_, success), (now_ms, attempt)) = records.map_err(|failure| failure.into_lock_error(&self.key))?;
+        let (tick_ms, next_ms) = self.ticks.around(now_ms);
+        self.period = Duration::from_millis(next_ms - tick_ms);
+        let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms).min(MAX_SLEEP));
+        let first_read_ms = *self.first_read_ms.get_or_insert(now_ms);
+        if let Some(success) = success.as_ref().filter(|success| success.number >= tick_ms) {
+            if success.number > now_ms && self.clock_warnings.is_due(self.now()) {
                 let redact = self.candidate.context().redact_keys;
-                telemetry::success_in_future(&self.key, redact, last.tick_ms - now_ms);
+                telemetry::success_in_future(&self.key, redact, success.number - now_ms);
             }
-            return Ok(Next::Sleep(left.min(MAX_SLEEP)));
+            return Ok(sleep_until(next_ms));
         }
-        let noticed = self.tick.filter(|tick| tick.ms == ms).map_or(now, |tick| tick.noticed);
-        let ends = now.plus(left);
-        Ok(Next::Run(*self.tick.insert(Tick { ms, noticed, ends })))
+        let (mut last, written_ms) = attempt.as_ref().and_then(Attempt::parse).unwrap_or_default();
+        if self.ticks.period_ms().is_none() && success.is_none() && attempt.is_none() {
+            // From now on the server knows the job, even if no replica runs at its first tick.
+            last.tick_ms = first_read_ms;
+            self.write_attempt(last).await?;
+        }
+        let count = if last.tick_ms == tick_ms { last.count } else { 0 };
+        let is_before_job = last.count == 0 && tick_ms <= last.tick_ms && self.ticks.period_ms().is_none();
+        if is_before_job || count >= self.max_attempts {
+            return Ok(sleep_until(next_ms));
+        }
+        let retry_ms = written_ms + millis(last.backoff());
+        if count > 0 && now_ms < retry_ms {
+            return Ok(sleep_until(retry_ms));
+        }
+        let (number, count) = (last.number + 2, count + 1);
+        Ok(Next::Run(Attempt { number, tick_ms, count }))
     }
 
-    /// Records the successful run and releases the lock. Retries the write until shutdown, so that
-    /// this replica never repeats the run.
-    async fn record(&mut self, tick: Tick, mut handle: Option<LeaseHandle>) {
+    async fn write_attempt(&self, attempt: Attempt) -> Result<(), LockError> {
+        let written = unconstrained(self.write(self.attempt_record(attempt), REPLY_TIMEOUT)).await;
+        written.map_err(|failure| failure.into_lock_error(&self.key))
+    }
+
+    fn attempt_record(&self, attempt: Attempt) -> NewRecord {
+        let text = format!("{} {}", attempt.tick_ms, attempt.count);
+        self.new_record(RecordKind::Attempt, attempt.number, text)
+    }
+
+    fn new_record(&self, kind: RecordKind, number: u64, text: String) -> NewRecord {
+        NewRecord {
+            kind,
+            number,
+            text,
+            retention_ms: millis(self.period * 2 + RETENTION),
+        }
+    }
+
+    fn write(&self, record: NewRecord, timeout: Duration) -> impl Future<Output = BackendResult<()>> + use<> {
+        let (store, key) = (Arc::clone(&self.store), self.key.clone());
+        let deadline = Deadline::after(&self.candidate.background, timeout);
+        async move {
+            let write = || store.write(key.name(), &record, deadline.left().min(REPLY_TIMEOUT));
+            retry_transient(&deadline, write).await
+        }
+    }
+
+    /// Writes a record, and then releases the lock, even if the write has failed. Both run in a
+    /// background task, so that they go on if the job's future is dropped. Only the end of a
+    /// shutdown cancels that task.
+    async fn write_and_release(
+        &self,
+        record: NewRecord,
+        timeout: Duration,
+        handle: Option<LeaseHandle>,
+    ) -> BackendResult<()> {
+        let write = self.write(record, timeout);
+        let task = self.candidate.background.spawn(async move {
+            let written = write.await;
+            drop(run::end(handle, Ok(())).await);
+            written
+        });
+        unconstrained(task).await.unwrap_or(Ok(()))
+    }
+
+    /// Retries the write until shutdown, so that this replica never repeats the run.
+    async fn record_success(&mut self, Attempt { tick_ms, .. }: Attempt, mut handle: Option<LeaseHandle>) {
         let context = Arc::clone(self.candidate.context());
-        let ttl = self.options.ttl.unwrap_or(context.default_ttl);
-        for attempt in 0_u64.. {
-            let success = NewSuccess {
-                tick_ms: tick.ms,
-                period_ms: millis(self.period),
-                owner: context.owner.to_string(),
-                retention_ms: millis(self.period * 2 + RETENTION),
-            };
-            let deadline = Deadline::after(&self.candidate.background, ttl.max(REPLY_TIMEOUT));
-            let store = Arc::clone(&self.store);
-            let key = self.key.clone();
-            let handle = handle.take();
-            let recording = async move {
-                let record = || store.record(key.name(), &success, deadline.left().min(REPLY_TIMEOUT));
-                let recorded = retry_transient(&deadline, record).await;
-                // Release the lock even if recording failed.
-                drop(run::end(handle, Ok(())).await);
-                recorded
-            };
-            // Store the success in a background task, so that it is recorded even if the `every`
-            // future is dropped. Only the end of a shutdown cancels that task.
-            let Ok(Err(failure)) = unconstrained(self.candidate.background.spawn(recording)).await else {
+        let timeout = self.options.ttl.unwrap_or(context.default_ttl).max(REPLY_TIMEOUT);
+        let text = format!("{} {}", self.ticks.period_ms().unwrap_or(0), context.owner);
+        loop {
+            let (record, is_first) = (
+                self.new_record(RecordKind::Success, tick_ms, text.clone()),
+                handle.is_some(),
+            );
+            let Err(failure) = self.write_and_release(record, timeout, handle.take()).await else {
                 return;
             };
-            if attempt == 0 {
-                telemetry::success_not_recorded(&self.key, context.redact_keys, tick.ms, &failure.reason);
+            if is_first && let Some(suppressed) = context.warnings.admit(Warning::SuccessNotRecorded) {
+                telemetry::success_not_recorded(&self.key, context.redact_keys, tick_ms, &failure.reason, suppressed);
             }
             let delay = self.candidate.back_off(&failure.reason);
             if until_shutdown(&context, delay).await.is_none() {
@@ -297,26 +442,19 @@ impl Schedule {
         }
     }
 
-    /// Logs a failed run, and waits before the retry. The lock stays held during that delay, so the
-    /// backoff applies to all replicas.
-    async fn back_off(&mut self, tick: Tick, handle: Option<LeaseHandle>, lost: Option<LostReason>, error: &str) {
-        let (context, background) = (self.candidate.context(), &self.candidate.background);
-        let (now, poll_interval) = (self.now(), self.poll_interval());
-        // Wait for half the time since this replica noticed that the tick was due. That time grows
-        // with each retry, and is about the same on all replicas. So they all get about the same
-        // exponential backoff, without a shared attempt counter.
-        let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
-        telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
-        // Cap the delay, so that the retry has time to run before the next tick.
-        let delay = delay.min(tick.ends.since(now) / 4);
-        let (held, released) = match lost {
-            None => (delay, poll_interval),
-            Some(_) => (Duration::ZERO, delay.max(poll_interval)),
-        };
-        until_shutdown(context, background.sleep(held)).await;
-        drop(run::end(handle, lost.map_or(Ok(()), Err)).await);
-        // Sleep after the release, so that another replica can take the lock: the job may be
-        // failing only on this replica. The sleep does not end early if the next tick becomes due.
-        until_shutdown(context, background.sleep(released)).await;
+    /// Logs a failed run, and makes its backoff count from now.
+    async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
+        let context = self.candidate.context();
+        if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
+            let Attempt { tick_ms, count, .. } = attempt;
+            telemetry::periodic_run_failed(&self.key, context.redact_keys, tick_ms, count, error, suppressed);
+        }
+        attempt.number += 1;
+        // If the write fails, the backoff counts from the start of the attempt, as after a crash.
+        drop(
+            self.write_and_release(self.attempt_record(attempt), REPLY_TIMEOUT, handle)
+                .await,
+        );
+        self.must_yield = true;
     }
 }

@@ -10,6 +10,7 @@ use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, 
 use crate::background::join_all::join_all;
 use crate::background::runtime::Task;
 use crate::background::thread_exit;
+use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
@@ -185,7 +186,9 @@ fn start_with_result(
             ReleaseOutcome::Released
         } else {
             let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
-            lease.telemetry.not_cached(lease.key(), &reason);
+            if let Some(suppressed) = lease.context.warnings.admit(Warning::NotCached) {
+                lease.telemetry.not_cached(lease.key(), &reason, suppressed);
+            }
             release(&owned, &lease, lost, &[]).await
         };
         drop((held, released));
@@ -233,7 +236,7 @@ async fn store_result(
             // Renew the lease, so that the lock does not expire while storing the result is
             // retried. This works even if storing failed because the server is out of memory.
             // Ignore the renewal's reply: if the lock is lost, the next `store` detects that.
-            drop(backend.renew(&[(claim, ttl)], timeout()).await);
+            drop(futures_util::StreamExt::next(&mut backend.renew(&[(claim, ttl)], timeout())).await);
         }
         stored
     })
@@ -264,7 +267,9 @@ async fn release(
         }
     };
     if lost.is_none() {
-        lease.telemetry.released_late(lease.key());
+        if let Some(suppressed) = lease.context.warnings.admit(Warning::ReleasedLate) {
+            lease.telemetry.released_late(lease.key(), suppressed);
+        }
         explain_loss(lease, &leases.background);
     }
     ReleaseOutcome::Lost(lost.unwrap_or(found))

@@ -1,13 +1,16 @@
 //! Renews leases in batches, and declares expired leases lost.
 
+use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{Either, OptionFuture, select};
+use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 
-use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Claim, Release, Renewed};
+use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Release, Renewed};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::join_all::join_all;
 use crate::background::runtime::{BackgroundRuntime, boxed};
@@ -109,7 +112,7 @@ async fn run_loop(renewals: Renewals) {
                 batches.resize_with(timeout_class + 1, || RenewalBatch::new(&renewals));
             }
             let batch = &mut batches[timeout_class];
-            batch.leases.push(lease);
+            batch.leases.insert(batch.leases.len(), lease);
             if batch.leases.len() == LEASES_PER_RENEWAL {
                 let full = std::mem::replace(batch, RenewalBatch::new(&renewals));
                 tokio::spawn(boxed(renew_batch(full)));
@@ -133,81 +136,104 @@ async fn run_loop(renewals: Renewals) {
     }
 }
 
-async fn renew_batch(batch: RenewalBatch) {
+/// Renews the leases in one request. Each lease's renewal ends with its own reply, so that a key or
+/// a node that hangs costs no other lease.
+async fn renew_batch(mut batch: RenewalBatch) {
     let renewals = batch.renewals.clone();
     let Renewals { clock, backend, .. } = &renewals;
-    let unreleased = batch.leases.iter().filter(|lease| !lease.is_released());
-    let leases: Vec<_> = unreleased.cloned().collect();
-    let parts: Vec<_> = leases.iter().map(|lease| lease.claim.parts()).collect();
-    let mut claims: Vec<(&Claim, Duration)> = Vec::new();
-    for (lease, parts) in leases.iter().zip(&parts) {
+    let mut leases = batch.leases.clone();
+    leases.retain(|_, lease| !lease.is_released());
+    let parts: Vec<_> = leases
+        .iter()
+        .map(|(index, lease)| (*index, lease, lease.claim.parts()))
+        .collect();
+    let (mut claims, mut lease_of, mut unconfirmed_keys) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (index, lease, parts) in &parts {
         claims.extend(parts.iter().map(|part| (part, lease.options.ttl)));
+        lease_of.resize(claims.len(), *index);
+        unconfirmed_keys.insert(*index, parts.len());
     }
     // The new local deadline counts from `sent`. Read the clock before sending, so that this
     // deadline is never later than the lock's expiry on the server.
     let sent = clock.now();
-    let retry_after = leases.iter().map(|lease| renewals.retry_after(lease, sent)).min();
-    let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.iter().map(|lease| lease.deadline()).max())
+    let retry_after = leases.values().map(|lease| renewals.retry_after(lease, sent)).min();
+    let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.values().map(|lease| lease.deadline()).max())
     else {
         return;
     };
-    let request = backend.renew(&claims, last_deadline.since(sent));
-    let request = match select(request, std::pin::pin!(clock.sleep_until(sent.plus(retry_after)))).await {
-        Either::Left((replies, _)) => return apply_replies(&renewals, &leases, sent, replies),
-        Either::Right(((), request)) => request,
-    };
-    let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
-    let failures = claims.iter().map(|_| Err(BackendError::unknown(reason))).collect();
-    apply_replies(&renewals, &leases, sent, failures);
-    drop(batch);
-    // Dropping `batch` has scheduled a retry of the renewal. Keep waiting for the original
-    // `request` as well: the server may only be slow, and a late reply can still extend the leases.
-    let replies = request.await;
-    if replies.iter().any(Result::is_ok) {
-        apply_replies(&renewals, &leases, sent, replies);
-        renewals.timer.update(&leases);
+    let mut replies = backend
+        .renew(&claims, last_deadline.since(sent))
+        .ready_chunks(claims.len());
+    let mut overdue = pin!(clock.sleep_until(sent.plus(retry_after)));
+    loop {
+        // Both branches are cancel safe.
+        let results: Vec<_> = tokio::select! {
+            biased;
+            replies = replies.next() => {
+                let Some(replies) = replies else { return };
+                let replies = replies.into_iter().map(|(claim, reply)| (lease_of[claim], reply));
+                // A lease is lost with any of its keys, but extended only with all of them.
+                let is_result = |(index, reply): &(usize, BackendResult<Renewed>)| {
+                    !matches!(reply, Ok(Renewed::Extended))
+                        || *unconfirmed_keys.entry(*index).and_modify(|keys| *keys -= 1).or_default() == 0
+                };
+                replies.filter(is_result).collect()
+            }
+            // This schedules a retry. The server may only be slow, so a late reply still counts.
+            () = &mut overdue, if !batch.leases.is_empty() => {
+                let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
+                batch.leases.keys().map(|index| (*index, Err(BackendError::unknown(reason)))).collect()
+            }
+        };
+        // Dropping this batch ends the renewals that have their first result now.
+        let mut ended = RenewalBatch::new(&renewals);
+        let (mut late, mut applied) = (Vec::new(), Vec::new());
+        for (index, reply) in results {
+            let first = batch.leases.remove_entry(&index);
+            let is_first = first.is_some();
+            ended.leases.extend(first);
+            let Some(lease) = leases.get(&index) else { continue };
+            late.extend((!is_first).then_some(lease));
+            // A later renewal may have succeeded since this one was overdue.
+            if is_first || failure_of(&reply).is_none() {
+                applied.push((lease, reply));
+            }
+        }
+        apply_replies(&renewals, sent, applied);
+        renewals.timer.update(late.iter().copied());
+        undo_if_released(&renewals, late);
     }
-    undo_if_released(&renewals, &leases);
 }
 
-/// Applies the replies of a renewal request to `leases`. There is one reply per lock, so a lease
-/// with several locks consumes several replies.
-fn apply_replies(
-    renewals: &Renewals,
-    leases: &[Arc<LeaseInner>],
-    sent: BootInstant,
-    replies: Vec<BackendResult<Renewed>>,
-) {
-    let (now, mut failed) = (renewals.clock.now(), None);
-    let mut replies = replies.into_iter();
-    for lease in leases {
-        let Some(reply) = first_loss(replies.by_ref().take(lease.claim.keys.all().len())) else {
-            break;
-        };
-        // Remember the first failure for the outage log. Ignore `WrongType`, which means that one
-        // Redis key was overwritten with another type, not that the backend is down.
-        if let (None, Err(failure)) = (&failed, &reply)
-            && failure.kind != BackendErrorKind::WrongType
-        {
-            failed = Some((lease, failure.reason.clone()));
+/// Returns why a renewal has failed. `WrongType` is a loss, because the lock's Redis key was
+/// overwritten.
+fn failure_of(reply: &BackendResult<Renewed>) -> Option<&str> {
+    let failure = reply.as_ref().err()?;
+    (failure.kind != BackendErrorKind::WrongType).then_some(&failure.reason)
+}
+
+fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<LeaseInner>, BackendResult<Renewed>)>) {
+    let (now, mut failed, mut answered) = (renewals.clock.now(), None, None);
+    // The release may have overtaken the renewal, whose reply then means nothing.
+    for (lease, reply) in replies.into_iter().filter(|(lease, _)| !lease.is_released()) {
+        match failure_of(&reply) {
+            Some(reason) => failed = failed.or_else(|| Some((lease, reason.to_owned()))),
+            None => answered = Some(lease),
         }
-        // If the lock is gone although this process did not release it, `explain_loss` logs who
-        // force-released it, if anyone did. Compute `is_gone` before `apply_reply`: that call wakes
-        // the body, which may release the lease at once and so change `is_released`.
-        let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
+        let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken));
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
             explain_loss(lease, &background);
         }
     }
     // Log the outage only after the loop, so that the number of failing leases in the log line
-    // includes this whole batch.
-    match (failed, leases.first()) {
+    // includes all of these.
+    match (failed, answered) {
         (Some((lease, reason)), _) => {
             let key = Some(lease.key());
             lease.context.backend_failed(now, &lease.telemetry, key, &reason);
         }
-        (None, Some(first)) => first.context.backend_replied(now, &first.telemetry),
+        (None, Some(lease)) => lease.context.backend_replied(now, &lease.telemetry),
         (None, None) => {}
     }
 }
@@ -215,38 +241,26 @@ fn apply_replies(
 /// Sends another release for each lease that was released while its renewal was in flight. With
 /// `hold_at_least`, the first release leaves the lock on the server, so the late renewal may have
 /// extended it beyond that time.
-fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
+fn undo_if_released<'a>(renewals: &Renewals, leases: impl IntoIterator<Item = &'a Arc<LeaseInner>>) {
     if let Some(background) = renewals.background.upgrade() {
-        for lease in leases.iter().filter(|lease| lease.is_released()) {
+        for lease in leases.into_iter().filter(|lease| lease.is_released()) {
             undo_late_renewal(lease, &background);
         }
     }
 }
 
-/// Returns the worst of the replies for the locks of one lease, because the lease is lost as soon
-/// as one of its locks is lost.
-fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
-    // The lowest rank wins: a loss (0), then a failed request (1), so that a failure cannot hide a
-    // lost lock. A `WrongType` error counts as a loss, because it means that the lock's Redis key
-    // was overwritten.
-    replies.min_by_key(|reply| match reply {
-        Ok(Renewed::Extended) => 2,
-        Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,
-        Err(_) | Ok(Renewed::Missing | Renewed::Taken) => 0,
-    })
-}
-
 /// Leases that are being renewed. Dropping the batch reschedules them, even after a panic or a
 /// runtime shutdown.
 struct RenewalBatch {
-    leases: Vec<Arc<LeaseInner>>,
+    /// Numbered from 0.
+    leases: BTreeMap<usize, Arc<LeaseInner>>,
     renewals: Renewals,
 }
 
 impl RenewalBatch {
     fn new(renewals: &Renewals) -> Self {
         Self {
-            leases: Vec::new(),
+            leases: BTreeMap::new(),
             renewals: renewals.clone(),
         }
     }
@@ -254,11 +268,11 @@ impl RenewalBatch {
 
 impl Drop for RenewalBatch {
     fn drop(&mut self) {
-        for lease in &self.leases {
+        for lease in self.leases.values() {
             lease.end_renewal();
         }
-        self.renewals.timer.update(&self.leases);
-        undo_if_released(&self.renewals, &self.leases);
+        self.renewals.timer.update(self.leases.values());
+        undo_if_released(&self.renewals, self.leases.values());
     }
 }
 
@@ -454,7 +468,7 @@ mod tests {
         };
         for leases in [vec![Arc::clone(&one), two], vec![one]] {
             let mut batch = RenewalBatch::new(&renewals);
-            batch.leases = leases;
+            batch.leases = leases.into_iter().enumerate().collect();
             renew_batch(batch).await;
         }
         assert!(matches!(backend.renewed.lock().unwrap()[..], [(1, _)]));

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
-    BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Release, Released, Renewed, SubscribeTo,
-    Subscription,
+    BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Release, Released, Renewals, Renewed,
+    SubscribeTo, Subscription, renewed_together,
 };
 use crate::background::clock::ClockSource;
 use crate::context::ManagerContext;
@@ -255,15 +255,11 @@ impl Backend for MockBackend {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
         self.renewed.lock().unwrap().push((claims.len(), timeout));
         self.renewed_at.lock().unwrap().push(Instant::now());
         let delay = *self.renewal_takes.lock().unwrap();
-        Box::pin(async move {
+        renewed_together(async move {
             sleep(delay).await;
             claims.iter().map(|_| Ok(Renewed::Extended)).collect()
         })

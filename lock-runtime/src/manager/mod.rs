@@ -164,16 +164,16 @@ impl LockManager {
 
     /// Returns the last successful run of the periodic job `key`, or `None` if none is recorded.
     #[cfg(feature = "cli-core")]
-    pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::LastSuccess>, LockError> {
-        use crate::backend::retry_transient;
+    pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::Record>, LockError> {
+        use crate::backend::{RecordKind, retry_transient};
         use crate::background::runtime::Deadline;
 
         let schedules = self.0.context.capabilities.schedules(&key)?;
         let deadline = Deadline::after(&self.0.background(&key)?, INSPECT_TIMEOUT);
         let status = self.request(key, async |name| {
-            retry_transient(&deadline, || schedules.status(name, deadline.left())).await
+            retry_transient(&deadline, || schedules.read(name, RecordKind::Success, deadline.left())).await
         });
-        Ok(status.await?.last)
+        Ok(status.await?.1)
     }
 
     fn own_fence(&self, token: Uuid) -> Option<Fence> {

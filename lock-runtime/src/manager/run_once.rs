@@ -5,10 +5,11 @@ use std::ops::ControlFlow::Continue;
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::future::try_join;
+use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
 use crate::acquire::Acquisition;
+use crate::backend::RecordKind;
 #[cfg(feature = "cli-core")]
 use crate::cached_result::CachedResult;
 use crate::cached_result::{PendingResult, ResultSpec};
@@ -32,9 +33,9 @@ pub struct ResultCodec<R> {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body. If
-    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes the record of its last
-    /// successful run, so that the job runs again in the current period. Returns true if something
-    /// was removed.
+    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes the records of its
+    /// last success and attempts, so that the job runs again in the current period. Returns true if
+    /// something was removed.
     ///
     /// # Errors
     ///
@@ -45,9 +46,9 @@ impl LockManager {
         let schedules = self.0.context.capabilities.schedules(&key)?;
         self.request(key, async |name| {
             let result = results.forget(name, INSPECT_TIMEOUT);
-            let success = schedules.forget(name, INSPECT_TIMEOUT);
-            let (result, success) = try_join(result, success).await?;
-            Ok(result || success)
+            let records =
+                [RecordKind::Attempt, RecordKind::Success].map(|kind| schedules.forget(name, kind, INSPECT_TIMEOUT));
+            Ok(try_join_all(records.into_iter().chain([result])).await?.contains(&true))
         })
         .await
     }

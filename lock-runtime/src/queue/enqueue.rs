@@ -134,14 +134,14 @@ impl Drop for PendingEnqueue<'_> {
         if self.has_reply {
             return;
         }
-        let Ticket(id) = self.ticket;
+        let (Ticket(id), context) = (self.ticket, Arc::clone(&self.client.context));
         self.client.request_in_background(
             &TaskTracker::new(),
             WITHDRAWAL_RETRY,
             move |store, timeout| store.withdraw(id, timeout),
             move |withdrawn| {
                 if let Err(failure) = withdrawn {
-                    telemetry::not_withdrawn(Ticket(id), &failure.reason);
+                    telemetry::not_withdrawn(&context, Ticket(id), &failure.reason);
                 }
             },
         );

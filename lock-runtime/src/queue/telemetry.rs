@@ -8,6 +8,8 @@ use uuid::Uuid;
 use super::Ticket;
 use super::payload::Payload;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply};
+use crate::context::ManagerContext;
+use crate::context::warnings::Warning;
 use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::{millis, shown};
@@ -47,16 +49,24 @@ fn unless_redacted(error: &str, redact: bool) -> &str {
 
 /// Logs how a run of a job ended, and records the outcome in the run's span, `run`. There is no
 /// span if the job's payload could not be decoded.
-pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResult, settled: SettleReply, redact: bool) {
+pub(super) fn run_settled(
+    run: Option<&Span>,
+    job: &LeasedJob,
+    result: &JobResult,
+    settled: SettleReply,
+    context: &ManagerContext,
+) {
     let ticket = job.id;
-    let shown_error = |error| unless_redacted(error, redact);
+    let shown_error = |error| unless_redacted(error, context.redact_keys);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
             debug!(%ticket, "job done, but this worker no longer held the job lease");
             "done"
         }
         (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
-            warn!(%ticket, "the job lease (`job_ttl`) expired while the job was running; another worker may run it, too");
+            if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
+                warn!(%ticket, suppressed, "the job lease (`job_ttl`) expired while the job was running; another worker may run it, too");
+            }
             "superseded"
         }
         (_, JobResult::Done) => {
@@ -84,7 +94,9 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             "dead"
         }
         (_, JobResult::Retry { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job failed and will be retried");
+            if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
+                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job failed and will be retried; later jobs for its key wait");
+            }
             "again"
         }
     };
@@ -93,12 +105,18 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
     }
 }
 
-pub(super) fn not_withdrawn(ticket: Ticket, reason: &str) {
-    warn!(%ticket, reason, "an enqueue failed but may have stored its job, and the job could not be withdrawn; it may run although its caller got an error");
+pub(super) fn not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
+    let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) else {
+        return;
+    };
+    warn!(%ticket, reason, suppressed, "an enqueue failed but may have stored its job, and the job could not be withdrawn; it may run although its caller got an error");
 }
 
-pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
-    warn!(ticket = %job.id, reason, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
+pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
+    let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) else {
+        return;
+    };
+    warn!(ticket = %job.id, reason, suppressed, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
 }
 
 /// Logs jobs that the backend itself turned into dead letters, because their worker stopped during

@@ -106,10 +106,10 @@ impl Telemetry {
         });
     }
 
-    pub(crate) fn lost(&self, key: &Key, fence: Fence, reason: LostReason, held: Duration) {
+    pub(crate) fn lost(&self, key: &Key, fence: Fence, reason: LostReason, held: Duration, suppressed: u64) {
         self.emit(|subscriber| {
             let held_ms = millis(held);
-            warn!(key = %subscriber.shown(key), fence = fence.get(), cause = ?reason, held_ms, "lease lost: {reason}");
+            warn!(key = %subscriber.shown(key), fence = fence.get(), cause = ?reason, held_ms, suppressed, "lease lost: {reason}");
         });
     }
 
@@ -134,16 +134,16 @@ impl Telemetry {
     }
 
     /// Warns that the release found the lease already lost.
-    pub(crate) fn released_late(&self, key: &Key) {
+    pub(crate) fn released_late(&self, key: &Key, suppressed: u64) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), "the lease was lost before its release; the last writes may have been unprotected");
+            warn!(key = %subscriber.shown(key), suppressed, "the lease was lost before its release; the last writes may have been unprotected");
         });
     }
 
     #[cfg(feature = "once")]
-    pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
+    pub(crate) fn not_cached(&self, key: &Key, reason: &str, suppressed: u64) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, "the result of the call was not cached, so the next call with this key runs the body again");
+            warn!(key = %subscriber.shown(key), reason, suppressed, "the result of the call was not cached, so the next call with this key runs the body again");
         });
     }
 
@@ -204,8 +204,8 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
     }
 }
 
-pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str) {
-    warn!(key = %shown(key, redact), reason, "requests to the lock backend fail, so this replica cannot become the leader or run the periodic job; retrying");
+pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
+    warn!(key = %shown(key, redact), reason, suppressed, "requests to the lock backend fail, so this replica cannot become the leader or run the periodic job; retrying");
 }
 
 pub(crate) fn store_watch_failed(reason: &str) {
@@ -215,12 +215,12 @@ pub(crate) fn store_watch_failed(reason: &str) {
     );
 }
 
-pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, error: &str) {
-    warn!(key = %shown(key, redact), tick_ms, error, "a run of a periodic job failed; it is retried until the next tick is due");
+pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str, suppressed: u64) {
+    warn!(key = %shown(key, redact), tick_ms, attempt, error, suppressed, "a run of a periodic job failed; it is retried until its `attempts` are used or the next tick is due");
 }
 
-pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str) {
-    warn!(key = %shown(key, redact), tick_ms, reason, "could not record the success of a periodic job, so another replica may repeat the run; retrying");
+pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {
+    warn!(key = %shown(key, redact), tick_ms, reason, suppressed, "could not record the success of a periodic job, so another replica may repeat the run; retrying");
 }
 
 pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {

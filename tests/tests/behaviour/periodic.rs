@@ -1,14 +1,14 @@
-//! Periodic jobs with `every`.
+//! Periodic jobs with `every` and `cron`.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lock_runtime::{LockError, LockManager, LockRequest, current};
 use lock_tests::{Fixture, each_backend, each_topology, eventually, spawn};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{Count, Gate, SOON, free_soon, held, ms, soon};
 
@@ -173,11 +173,165 @@ async fn the_backoff_applies_to_all_replicas_together() {
             async { Err("no space left") }
         }));
     }
+    // After 0, 1, 3, 7, 15 and 31 s.
     sleep(MINUTE).await;
-    assert!((8..20).contains(&runs.get()), "{}", runs.get());
-    let before = runs.get();
-    sleep(MINUTE * 10).await;
-    assert!((9..15).contains(&(runs.get() - before)), "{}", runs.get());
+    assert_eq!(runs.get(), 6);
+    assert!(!held(&locks, "sweep").await);
+    // The thirteenth is due after 4,095 s, and then one each hour.
+    sleep(MINUTE * 24 * 60).await;
+    assert_eq!(runs.get(), 13 + 22);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backoff_counts_from_the_end_of_a_failed_run() {
+    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let job = locks.lock("sweep").every(LONG, async |_| {
+        runs.add();
+        sleep(ms(10_000)).await;
+        Err("no space left")
+    });
+    let check = async {
+        sleep(ms(10_900)).await;
+        assert_eq!((runs.get(), held(&locks, "sweep").await), (1, false));
+        sleep(ms(500)).await;
+        assert_eq!(runs.get(), 2);
+    };
+    tokio::select! {
+        ended = job => panic!("{ended:?}"),
+        () = check => {}
+    }
+}
+
+#[tokio::test]
+async fn attempts_that_end_in_a_crash_back_off_and_are_limited_across_replicas() {
+    each_backend(async |fixture: Fixture| {
+        // The replica ends in the middle of its run, and tells the server nothing about it.
+        let crashes = async |locks: &LockManager| {
+            let gate = Gate::default();
+            let job = locks.lock("sweep").attempts(2).every(LONG, async |_| {
+                gate.entered_and_open();
+                pending::<Result<(), Infallible>>().await
+            });
+            tokio::select! {
+                ended = job => panic!("{ended:?}"),
+                () = gate.entered() => {}
+            }
+        };
+        let began = Instant::now();
+        crashes(fixture.manager()).await;
+        crashes(fixture.another_manager()).await;
+        assert!(began.elapsed() >= ms(990));
+        assert!(timeout(ms(2_500), crashes(fixture.manager())).await.is_err());
+        assert!(fixture.manager().forget("sweep").await.unwrap());
+        crashes(fixture.manager()).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_tick_has_its_own_attempts() {
+    let (locks, ticks) = (LockManager::in_memory(), Mutex::new(Vec::new()));
+    let job = locks.lock("sweep").attempts(3).every(MINUTE, async |tick| {
+        ticks.lock().unwrap().push(tick);
+        Err("no space left")
+    });
+    assert!(timeout(MINUTE * 5, job).await.is_err());
+    let ticks = ticks.into_inner().unwrap();
+    let attempts: Vec<_> = ticks.chunk_by(|one, next| one == next).map(<[_]>::len).collect();
+    assert_eq!(attempts[1..5], [3; 4]);
+}
+
+/// Runs a replica of a cron job for `time`. Returns the ticks of its runs, in minutes since 1970.
+async fn hourly(locks: &LockManager, time: Duration, run_time: Duration) -> Vec<u64> {
+    let ticks = Mutex::new(Vec::new());
+    let job = locks.lock("report").cron("0 * * * *", async |tick| {
+        sleep(run_time).await;
+        ticks
+            .lock()
+            .unwrap()
+            .push(tick.duration_since(UNIX_EPOCH).unwrap().as_secs() / 60);
+        Ok::<_, Infallible>(())
+    });
+    assert!(timeout(time, job).await.is_err());
+    ticks.into_inner().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_cron_job_waits_for_its_time_and_a_known_one_makes_up_for_the_latest() {
+    let locks = LockManager::in_memory();
+    // The paused clock starts at any time of the day. Go to the start of an hour.
+    let clock = Successes::default();
+    clock.replica(&locks, MINUTE * 60, Duration::ZERO);
+    while clock.ticks().len() < 2 {
+        sleep(MINUTE).await;
+    }
+
+    assert!(hourly(&locks, MINUTE * 30, ms(1)).await.is_empty());
+    sleep(MINUTE * 180).await;
+    let made_up = hourly(&locks, MINUTE, ms(1)).await;
+    assert_eq!((made_up.len(), made_up[0] % 60), (1, 0));
+    assert_eq!(
+        hourly(&locks, MINUTE * 120, ms(1)).await,
+        [made_up[0] + 60, made_up[0] + 120]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_of_a_cron_job_that_take_longer_than_its_interval_do_not_overlap() {
+    let locks = LockManager::in_memory();
+    let replica = || hourly(&locks, MINUTE * 60 * 11, MINUTE * 150);
+    let (one, other) = tokio::join!(replica(), replica());
+    assert!((3..=4).contains(&(one.len() + other.len())), "{one:?} {other:?}");
+}
+
+#[tokio::test]
+async fn replicas_run_each_time_of_a_cron_job_once() {
+    each_backend(async |fixture: Fixture| {
+        let (ticks, began) = (Successes::default(), SystemTime::now());
+        let replicas = [fixture.manager(), fixture.another_manager()].map(|locks| {
+            let ticks = ticks.clone();
+            spawn(
+                locks
+                    .lock("report")
+                    .cron("CRON_TZ=Asia/Kathmandu * * * * * *", move |tick| {
+                        ticks
+                            .0
+                            .lock()
+                            .unwrap()
+                            .push(tick.duration_since(UNIX_EPOCH).unwrap().as_millis());
+                        succeed(tick)
+                    }),
+            )
+        });
+        eventually("two runs", SOON, async || ticks.ticks().len() >= 2).await;
+        replicas.iter().for_each(JoinHandle::abort);
+        assert!(ticks.ticks()[0] + 5 > began.duration_since(UNIX_EPOCH).unwrap().as_millis());
+        assert!(ticks.steps().iter().all(|step| *step > 0 && step % 1_000 == 0));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_bad_cron_expression_is_named_before_any_request() {
+    let locks = LockManager::connect_lazy("redis://127.0.0.1:1").unwrap();
+    for (expression, text) in [
+        ("", "five fields"),
+        ("0 6 * *", "five fields"),
+        ("0 0 6 * * * 2030", "five fields"),
+        ("61 * * * *", "not a cron expression"),
+        ("CRON_TZ=Europe/Atlantis 0 6 * * *", "\"Europe/Atlantis\" is unknown"),
+        ("CRON_TZ=Europe/Berlin", "five fields"),
+        ("0 0 30 2 *", "never occurs"),
+    ] {
+        let error = soon(expression, locks.lock("report").cron(expression, succeed))
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, LockError::InvalidOption { option: "cron", .. }),
+            "{error}"
+        );
+        assert!(error.to_string().contains(text), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,7 +398,8 @@ async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
 async fn a_bad_period_or_option_is_named_before_any_run() {
     let locks = LockManager::in_memory();
     let sweep = || locks.lock("sweep");
-    let cases: [(LockRequest, Duration, &str); 12] = [
+    let cases: [(LockRequest, Duration, &str); 13] = [
+        (sweep().attempts(0), MINUTE, "attempts"),
         (sweep(), Duration::ZERO, "period"),
         (sweep(), Duration::from_micros(1_500), "period"),
         (sweep(), Duration::MAX, "period"),
@@ -265,6 +420,8 @@ async fn a_bad_period_or_option_is_named_before_any_run() {
             "{error}"
         );
     }
+    let error = sweep().attempts(3).run(async {}).await.unwrap_err();
+    assert!(matches!(error, LockError::InvalidOption { option: "attempts", .. }));
     let error = soon("an empty key", locks.lock("").every(MINUTE, succeed)).await;
     assert!(matches!(error, Err(LockError::InvalidKey { .. })));
 }

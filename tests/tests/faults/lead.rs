@@ -130,3 +130,22 @@ async fn no_tick_runs_before_a_recorded_one_and_a_warning_says_why() {
     within(LATE, "a run", runs.recv()).await;
     second.abort();
 }
+
+#[tokio::test]
+async fn the_warnings_of_an_outage_do_not_grow_with_the_schedules_and_leases() {
+    let ((mut server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
+    let mut guards = Vec::new();
+    for number in 0..200 {
+        let request = || locks.lock(format!("crowd:{number}")).ttl(Duration::from_secs(2));
+        guards.push(request().acquire().await.unwrap());
+        spawn(request().every(Duration::from_secs(1), async |_| Ok::<_, Infallible>(())));
+    }
+    server.kill();
+    let warnings =
+        |text| traces.events(|event| event.is_warning() && event.fields.say("crowd:") && event.fields.say(text));
+    eventually("a warning", LATE, async || !warnings("periodic job").is_empty()).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(guards.iter().all(|guard| !guard.lease().is_held()));
+    assert!(!warnings("lease lost").is_empty());
+    assert!(warnings("").len() < 15, "{}", warnings("").len());
+}

@@ -12,6 +12,7 @@ mod connecting;
 mod like_psql;
 mod load;
 mod open_ties;
+mod operators;
 mod outages;
 mod prepared_jobs;
 mod schema;

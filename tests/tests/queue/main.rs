@@ -34,6 +34,7 @@ mod order;
 mod outcomes;
 mod payload;
 mod permissions;
+mod poison;
 mod policy;
 mod quiet;
 mod rolling;

@@ -280,3 +280,20 @@ async fn a_few_probes_that_hit_a_dead_shard_do_not_open_the_circuit_breaker() {
     assert!(failed.unwrap_err().is_unavailable());
     assert!(locks.lock("alive").try_acquire().await.unwrap().is_some());
 }
+
+#[tokio::test]
+async fn renewals_that_hang_for_some_keys_cost_no_other_lease() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    let acquire = async |number: usize| {
+        let key = format!("{}:{number}", if number.is_multiple_of(3) { "bad" } else { "good" });
+        locks.lock(key).ttl(ms(3_000)).acquire().await.unwrap()
+    };
+    let guards = join_all((0..90).map(acquire)).await;
+    store.state().faulty_key = Some("bad");
+    store.inject(Method::Renew, Fault::Hangs, usize::MAX);
+    let losses = guards.iter().step_by(3).map(|guard| guard.lease().lost());
+    within(SOON, "the losses", join_all(losses)).await;
+    tokio::time::sleep(ms(500)).await;
+    assert_eq!(guards.iter().filter(|guard| guard.lease().is_held()).count(), 60);
+}

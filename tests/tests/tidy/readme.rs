@@ -60,13 +60,12 @@ fn the_readme_lists_every_page_of_the_guide() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// The documentation tests have no sqlx, diesel-async or croner.
+/// The documentation tests have no sqlx or diesel-async.
 #[test]
 fn the_example_accounts_runs_the_code_that_the_documentation_tests_leave_out() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
     let tested = compact(&(read("examples/accounts/tests/guide.rs") + &read("examples/accounts/src/tests.rs")));
-    let pages =
-        ["transactions", "testing", "periodic_jobs"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
+    let pages = ["transactions", "testing"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
     let pages = pages.concat();
     let blocks: Vec<_> = pages
         .split("```")

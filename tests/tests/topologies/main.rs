@@ -23,6 +23,7 @@ mod jobs;
 mod lock_modes;
 mod lost_during_acquire;
 mod one_address;
+mod one_node_down;
 mod permissions;
 mod proxies;
 mod recheck;

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::client::DynStore;
@@ -31,9 +31,8 @@ use super::release_retries::ReleaseRetries;
 use super::settings::BackendSettings;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
+    Claim, HeldLock, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
 };
-use crate::background::join_all::join_all;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
@@ -128,15 +127,9 @@ impl Backend for CustomBackend {
         Box::pin(acquire::acquire(&self.0, claim, request, timeout))
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
-        let renewals = claims
-            .iter()
-            .map(move |(claim, ttl)| self.renew_one(claim, *ttl, timeout));
-        Box::pin(join_all(renewals))
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
+        let renew = move |(index, &(claim, ttl))| async move { (index, self.renew_one(claim, ttl, timeout).await) };
+        Box::pin(claims.iter().enumerate().map(renew).collect::<FuturesUnordered<_>>())
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, request: super::Release, ttl: Duration) -> BackendFuture<'a, Released> {

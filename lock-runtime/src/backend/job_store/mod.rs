@@ -38,10 +38,11 @@ use crate::backend::BackendFuture;
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobStore::start`] but before running the body.
-pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
-/// A job becomes a dead letter after this many stalls. A stall is a job lease that expires before
-/// the worker calls [`JobStore::start`]. Stalls do not count as attempts, so without this limit, a
-/// job whose arguments crash the process during deserialization would kill workers forever.
+pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
+/// A job becomes a dead letter after this many stalls. A stall is an expired job lease that uses no
+/// attempt: the job's first, because another job may have killed the worker, and each one before
+/// [`JobStore::start`]. Without this limit, a job whose arguments crash the process during
+/// deserialization would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
 /// How long the store remembers an ended job. Waiting callers read the outcome from this record.
 /// The record also stops a late retry of `enqueue` from adding the job again.
@@ -142,6 +143,8 @@ pub(crate) struct LeasedJob {
     /// because its lock may be free.
     pub(crate) early: Duration,
     pub(crate) age: Duration,
+    /// A worker has died while it had this job.
+    pub(crate) is_suspect: bool,
 }
 
 /// A job that is scheduled for later because its lock was held. It is the next job for that lock,
@@ -336,7 +339,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// leased first.
     ///
     /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
-    /// the job's body had [started](Self::start).
+    /// the job's body had [started](Self::start), and the job was a
+    /// [suspect](LeasedJob::is_suspect) already.
     ///
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.

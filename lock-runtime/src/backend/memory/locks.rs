@@ -12,7 +12,7 @@ use super::jobs::NamespaceJobs;
 use super::origin::Origin;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, OwnerToken, Refusal, Release, Released,
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Record, RecordKind, Refusal, Release, Released,
     Renewed, Successor,
 };
 use crate::background::clock::{BootInstant, Clock};
@@ -25,7 +25,7 @@ use crate::options::LockMode;
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
     /// The last success of each periodic job.
-    pub(super) successes: Mutex<HashMap<String, LastSuccess>>,
+    pub(super) schedules: Mutex<HashMap<(String, RecordKind), Record>>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }

@@ -17,7 +17,7 @@ use futures_util::stream::{self, BoxStream};
 use self::locks::LockTable;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim, HeldLock,
-    Release, Released, Renewed, SubscribeTo, Subscription,
+    Release, Released, Renewals, SubscribeTo, Subscription, renewed_together,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -125,14 +125,10 @@ impl Backend for MemoryBackend {
         ready(Ok(self.store.acquire(claim, *request, now)))
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], _timeout: Duration) -> Renewals<'a> {
         let now = Clock::for_caller().now();
         let renewed = claims.iter().map(|(claim, ttl)| Ok(self.store.renew(claim, *ttl, now)));
-        ready(renewed.collect())
+        renewed_together(ready(renewed.collect()))
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {

@@ -1,33 +1,41 @@
-//! Stores the last success of a periodic job in memory. Records do not expire.
+//! Stores the records of periodic jobs in memory. They do not expire.
 
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, LastSuccess, NewSuccess, ScheduleStatus, ScheduleStore};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleStore};
 
 impl ScheduleStore for MemoryBackend {
-    fn status<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
-        let last = self.store.successes.lock().get(name).cloned();
-        let now_ms = self.store.unix_millis();
-        ready(Ok(ScheduleStatus { now_ms, last }))
+    fn read<'a>(
+        &'a self,
+        name: &'a str,
+        kind: RecordKind,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, (u64, Option<Record>)> {
+        let record = self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned();
+        ready(Ok((self.store.unix_millis(), record)))
     }
 
-    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, _timeout: Duration) -> BackendFuture<'a, ()> {
-        let record = LastSuccess {
-            tick_ms: success.tick_ms,
-            finished_ms: self.store.unix_millis(),
-            period_ms: success.period_ms,
-            owner: success.owner.clone(),
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, _timeout: Duration) -> BackendFuture<'a, ()> {
+        let new = Record {
+            number: record.number,
+            written_ms: self.store.unix_millis(),
+            text: record.text.clone(),
         };
-        let mut successes = self.store.successes.lock();
-        if successes.get(name).is_none_or(|last| last.tick_ms < record.tick_ms) {
-            successes.insert(name.to_owned(), record);
+        let (mut records, key) = (self.store.schedules.lock(), (name.to_owned(), record.kind));
+        if records.get(&key).is_none_or(|old| old.number < new.number) {
+            records.insert(key, new);
         }
         ready(Ok(()))
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self.store.successes.lock().remove(name).is_some()))
+    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, bool> {
+        ready(Ok(self
+            .store
+            .schedules
+            .lock()
+            .remove(&(name.to_owned(), kind))
+            .is_some()))
     }
 }

@@ -56,7 +56,7 @@ impl From<Request<'_>> for Encoded {
             Request::Inspect { names }
             | Request::ForceRelease { names, .. }
             | Request::Forget { names, .. }
-            | Request::RecordSuccess { names, .. } => names,
+            | Request::WriteRecord { names, .. } => names,
             _ => &[],
         };
         let mut encoded = Self::new(&request, names);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::batch::{Batch, Encoded};
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
-use super::error::{no_reply, unreadable_reply};
+use super::error::{no_reply, row_is_locked, unreadable_reply};
 use super::json;
 use super::lock_requests::Request;
 use super::schema;
@@ -454,7 +454,12 @@ impl<'a> Statements<'a> {
             (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
         });
         for (request, reply) in batch.into_iter().zip(replies) {
-            drop(request.reply.send(Ok(reply)));
+            let is_blocked = reply.get("is_blocked").is_some();
+            drop(
+                request
+                    .reply
+                    .send(if is_blocked { Err(row_is_locked()) } else { Ok(reply) }),
+            );
         }
         // If this connection replaced an earlier one, increment `data_loss_epoch`, which makes the
         // manager renew all leases. Do this only now that a statement has succeeded. If it were

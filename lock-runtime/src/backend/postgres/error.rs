@@ -125,6 +125,12 @@ pub(super) fn no_reply(applied: Applied) -> BackendError {
     BackendError::new(Transient, applied, reason)
 }
 
+pub(super) fn row_is_locked() -> BackendError {
+    BackendError::transient(
+        "an open transaction has changed or locked a row of this lock or job in the schema `distributed_lock`; find it in `pg_stat_activity`, and end it",
+    )
+}
+
 pub(super) fn unreadable_reply() -> BackendError {
     let reason = "a function of the schema `distributed_lock` gave an unexpected reply; reinstall the schema by running the SQL in `lock_runtime::postgres::SCHEMA`";
     BackendError::new(Permanent, Applied::Unknown, reason)

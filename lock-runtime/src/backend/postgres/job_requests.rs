@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::json::millis;
 use crate::backend::job_store::{
     JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY,
-    MAX_STALLS, MAX_WORKER_DEATHS, NewJob, QueueCounts, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
+    MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, QueueCounts, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
@@ -151,7 +151,7 @@ impl<'a> Request<'a> {
             check_limit: request.check_limit,
             max_unsupported_ms: millis(request.max_unsupported_time),
             unsupported_error: UNSUPPORTED_ERROR,
-            min_attempts: MAX_WORKER_DEATHS,
+            min_attempts: MIN_ATTEMPTS_AFTER_DEATHS,
             max_stalls: MAX_STALLS,
             max_delay_ms: millis(MAX_RETRY_DELAY),
             max_bytes: MAX_REPLY_BYTES,
@@ -266,6 +266,7 @@ pub(super) struct Job {
     stored_us: u64,
     state_us: u64,
     tried: u32,
+    stalls: u32,
     attempts: u32,
     worker: Option<String>,
     cause: Option<String>,
@@ -304,6 +305,7 @@ impl Job {
             delay: Duration::from_millis(self.delay_ms?),
             early: Duration::from_millis(self.early_ms?),
             age: Duration::from_millis(self.age_ms?),
+            is_suspect: self.stalls > 0,
         })
     }
 }

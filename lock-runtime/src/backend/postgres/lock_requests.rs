@@ -53,12 +53,13 @@ pub(super) enum Request<'a> {
     },
     ScheduleStatus {
         name: &'a str,
+        kind: &'a str,
     },
-    RecordSuccess {
+    WriteRecord {
         names: [&'a str; 1],
-        tick_ms: u64,
-        period_ms: u64,
-        owner: &'a str,
+        kind: &'a str,
+        number: u64,
+        text: &'a str,
         retention_ms: u64,
     },
     Sweep,

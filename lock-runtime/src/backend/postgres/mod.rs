@@ -39,8 +39,9 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
-    BoxFuture, Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
-    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, admit, invalid, retry_transient_if, runtime_ended,
+    BoxFuture, Capabilities, Claim, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released, Renewals,
+    Renewed, ResultStore, ScheduleStore, SubscribeTo, Subscription, admit, invalid, renewed_together,
+    retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -52,12 +53,6 @@ use crate::error::LockError;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// The delay before retrying a renewal that found its row locked by another transaction, usually by
-/// the release of the same lease.
-const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
-/// How long to retry renewals whose rows are locked. It is short, because the results of all other
-/// renewals in the batch wait for these retries.
-const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
 /// Renewals and releases do not count, so they wait behind this many requests at most.
 const MAX_ACQUIRES_IN_FLIGHT: usize = 1_024;
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -243,32 +238,6 @@ impl PostgresBackend {
         })
     }
 
-    async fn renew_all(&self, claims: &[(&Claim, Duration)], timeout: Duration) -> BackendResult<Vec<Status>> {
-        let deadline = self.deadline(timeout)?;
-        let retries = deadline.within(LOCKED_ROW_TIMEOUT.min(timeout / 8));
-        let mut replies = vec![Status::Locked; claims.len()];
-        loop {
-            let open = claims
-                .iter()
-                .zip(&replies)
-                .filter(|(_, reply)| **reply == Status::Locked);
-            let leases = open.map(|((claim, ttl), _)| (claim.name(), claim.value.token, json::millis(*ttl)));
-            let request = Request::Renew {
-                leases: leases.collect(),
-            }
-            .into();
-            let renewed: Vec<Status> = self.database.renewals.request(request, deadline.left()).await?;
-            let open = replies.iter_mut().filter(|reply| **reply == Status::Locked);
-            for (reply, renewed) in open.zip(renewed) {
-                *reply = renewed;
-            }
-            if !replies.contains(&Status::Locked) || retries.left().is_zero() {
-                return Ok(replies);
-            }
-            deadline.sleep(LOCKED_ROW_DELAY).await;
-        }
-    }
-
     /// Sends a request on the `locks` connection.
     fn send<T: DeserializeOwned + 'static>(
         &self,
@@ -392,25 +361,24 @@ impl Backend for PostgresBackend {
         vec![claim.clone()]
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
         let read = |status| match status {
             Status::Done => Ok(Renewed::Extended),
             Status::Missing => Ok(Renewed::Missing),
             Status::Taken => Ok(Renewed::Taken),
-            Status::Locked => Err(BackendError::transient(
-                "another transaction has locked the lease's row in `distributed_lock.holder`; see `pg_stat_activity`",
-            )),
+            Status::Locked => Err(error::row_is_locked()),
         };
-        Box::pin(async move {
-            match self.renew_all(claims, timeout).await {
-                Ok(replies) => replies.into_iter().map(read).collect(),
-                Err(failure) => claims.iter().map(|_| Err(failure.without_source())).collect(),
-            }
-        })
+        let leases = claims
+            .iter()
+            .map(|(claim, ttl)| (claim.name(), claim.value.token, json::millis(*ttl)));
+        let request = Request::Renew {
+            leases: leases.collect(),
+        };
+        let reply = self.database.renewals.request::<Vec<Status>>(request.into(), timeout);
+        renewed_together(reply.map(move |reply| match reply {
+            Ok(replies) => replies.into_iter().map(read).collect(),
+            Err(failure) => claims.iter().map(|_| Err(failure.without_source())).collect(),
+        }))
     }
 
     fn release<'a>(
@@ -514,27 +482,37 @@ impl ResultStore for PostgresBackend {
 }
 
 impl ScheduleStore for PostgresBackend {
-    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
-        let status = self.send(Request::ScheduleStatus { name }, timeout);
-        Box::pin(status.map_ok(|(now_ms, record): (u64, Option<String>)| ScheduleStatus {
-            now_ms,
-            last: record.as_deref().and_then(LastSuccess::parse),
-        }))
+    fn read<'a>(
+        &'a self,
+        name: &'a str,
+        kind: RecordKind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, (u64, Option<Record>)> {
+        let reply = self.send(
+            Request::ScheduleStatus {
+                name,
+                kind: kind.name(),
+            },
+            timeout,
+        );
+        Box::pin(
+            reply.map_ok(|(now_ms, record): (u64, Option<String>)| (now_ms, record.as_deref().and_then(Record::parse))),
+        )
     }
 
-    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()> {
-        let request = Request::RecordSuccess {
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
+        let request = Request::WriteRecord {
             names: [name],
-            tick_ms: success.tick_ms,
-            period_ms: success.period_ms,
-            owner: &success.owner,
-            retention_ms: success.retention_ms,
+            kind: record.kind.name(),
+            number: record.number,
+            text: &record.text,
+            retention_ms: record.retention_ms,
         };
         Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
     }
 
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = ("success", [name]);
+    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
+        let (kind, names) = (kind.name(), [name]);
         self.send_with_retries(Request::Forget { kind, names }, timeout)
     }
 }

@@ -11,6 +11,7 @@
 use uuid::Uuid;
 
 use super::client::hash_slot::{slot, tag_of};
+use crate::backend::RecordKind;
 use crate::key::RESERVED_PREFIX;
 
 #[derive(Clone, Copy)]
@@ -60,9 +61,9 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// The last success of the periodic job that uses `lock`.
-    pub(super) fn last_success(self, lock: &str) -> String {
-        self.beside_lock("success:{", lock)
+    /// A record of the periodic job that uses `lock`.
+    pub(super) fn record(self, kind: RecordKind, lock: &str) -> String {
+        self.beside_lock(&format!("{}:{{", kind.name()), lock)
     }
 
     /// The key that stores when `lock` will next be left free for a moment, so that polling clients

@@ -62,7 +62,8 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
-    Notification, REPLY_TIMEOUT, Release, Released, Renewed, SubscribeTo, Subscription, cleanup, retry_transient,
+    Notification, REPLY_TIMEOUT, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup,
+    renewed_together, retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -308,7 +309,7 @@ impl Backend for RedisBackend {
             // went to another key.
             let parts = step.parts();
             let claims: Vec<_> = parts.iter().map(|part| (part, ttl)).collect();
-            for renewed in self.renew_all(&claims, &deadline).await {
+            for renewed in self.renew_batch(&claims, &deadline).await {
                 if renewed? != Renewed::Extended {
                     return Err(BackendError::transient(
                         "the server lost one of the call's locks while the others were acquired; retry the acquire",
@@ -335,17 +336,11 @@ impl Backend for RedisBackend {
         Box::pin(self.acquire(claim, request, timeout))
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
-        Box::pin(async move {
-            match self.deadline(timeout) {
-                Ok(deadline) => self.renew_all(claims, &deadline).await,
-                Err(failure) => reply::renewed(Err(failure), claims.len()),
-            }
-        })
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
+        match self.deadline(timeout) {
+            Ok(deadline) => self.renew_all(claims, &deadline),
+            Err(failure) => renewed_together(std::future::ready(reply::renewed(Err(failure), claims.len()))),
+        }
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released> {

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
+
 use super::client::hash_slot::slot;
 use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
 use super::scripts::{RENEW, RENEW_HOLDERS, TokenArg};
 use super::{RedisBackend, millis, reply};
-use crate::backend::{BackendResult, Claim, Renewed};
+use crate::backend::{BackendResult, Claim, Renewals, Renewed};
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -16,31 +18,30 @@ use crate::options::LockMode;
 impl RedisBackend {
     /// Renews the claims with one script call for the exclusive locks, and one for the shared locks
     /// and semaphores. If the Redis keys are sharded, these calls are made for each hash slot.
-    pub(super) async fn renew_all(
-        &self,
-        claims: &[(&Claim, Duration)],
-        deadline: &Deadline,
-    ) -> Vec<BackendResult<Renewed>> {
+    pub(super) fn renew_all<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], deadline: &Deadline) -> Renewals<'a> {
         let is_sharded = self.0.topology.is_sharded();
-        if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
-            return self.renew_batch(claims, deadline).await;
-        }
         let mut slots: BTreeMap<(u16, bool), Vec<usize>> = BTreeMap::new();
         for (index, (claim, _)) in claims.iter().enumerate() {
             let slot = if is_sharded { slot(claim.name()) } else { 0 };
             slots.entry((slot, is_shared(claim))).or_default().push(index);
         }
-        let renewed = join_all(slots.values().map(|indices| async move {
-            let batch: Vec<(&Claim, Duration)> = indices.iter().map(|&index| claims[index]).collect();
-            self.renew_batch(&batch, deadline).await
-        }));
-        let indices = slots.values().flatten().copied();
-        let mut replies: Vec<_> = indices.zip(renewed.await.into_iter().flatten()).collect();
-        replies.sort_unstable_by_key(|(index, _)| *index);
-        replies.into_iter().map(|(_, reply)| reply).collect()
+        let calls = slots.into_values().map(|indices| {
+            let deadline = deadline.clone();
+            async move {
+                let batch: Vec<(&Claim, Duration)> = indices.iter().map(|&index| claims[index]).collect();
+                let replies = self.renew_batch(&batch, &deadline).await;
+                stream::iter(indices.into_iter().zip(replies))
+            }
+        });
+        Box::pin(calls.collect::<FuturesUnordered<_>>().flatten())
     }
 
-    async fn renew_batch(&self, claims: &[(&Claim, Duration)], deadline: &Deadline) -> Vec<BackendResult<Renewed>> {
+    /// Renews claims of one mode and slot. Returns the replies in their order.
+    pub(super) async fn renew_batch(
+        &self,
+        claims: &[(&Claim, Duration)],
+        deadline: &Deadline,
+    ) -> Vec<BackendResult<Renewed>> {
         let Some((first, _)) = claims.first() else {
             return Vec::new();
         };

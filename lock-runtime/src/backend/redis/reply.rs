@@ -6,9 +6,7 @@ use redis::Value;
 use uuid::Uuid;
 
 pub(super) use super::client::reply::{text, unexpected};
-use crate::backend::{
-    Acquired, BackendResult, Fences, LastSuccess, Notification, Refusal, Released, Renewed, ScheduleStatus,
-};
+use crate::backend::{Acquired, BackendResult, Fences, Notification, Record, Refusal, Released, Renewed};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
@@ -194,12 +192,12 @@ pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     }
 }
 
-pub(super) fn schedule_status(reply: &Value) -> BackendResult<ScheduleStatus> {
+pub(super) fn time_and_record(reply: &Value) -> BackendResult<(u64, Option<Record>)> {
     match reply.as_sequence() {
-        Some([Value::Int(now_ms), record]) => Ok(ScheduleStatus {
-            now_ms: u64::try_from(*now_ms).map_err(|_| unexpected(reply))?,
-            last: text(record).as_deref().and_then(LastSuccess::parse),
-        }),
+        Some([Value::Int(now_ms), record]) => Ok((
+            u64::try_from(*now_ms).map_err(|_| unexpected(reply))?,
+            text(record).as_deref().and_then(Record::parse),
+        )),
         _ => Err(unexpected(reply)),
     }
 }

@@ -104,7 +104,7 @@ impl RedisBackend {
         // Renew the lease first. That checks that the claim still holds the lock, and keeps it held
         // during the SET below. If the claim no longer holds the lock, write nothing, and return
         // whether this result is already stored.
-        if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
+        if self.renew_batch(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }
         let set = command(("SET", names.result(name), &result.record, "PX", millis(result.ttl)));

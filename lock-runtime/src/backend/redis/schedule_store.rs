@@ -1,33 +1,38 @@
-//! Stores the last successful run of a periodic job, in one extra Redis key per lock.
+//! Stores the records of a periodic job, each in a Redis key beside its lock.
 
 use std::time::Duration;
 
-use super::scripts::{RECORD_SUCCESS, SCHEDULE_STATUS};
+use super::scripts::{READ_RECORD, WRITE_RECORD};
 use super::{RedisBackend, reply};
-use crate::backend::{BackendFuture, NewSuccess, ScheduleStatus, ScheduleStore};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleStore};
 
 impl ScheduleStore for RedisBackend {
-    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
+    fn read<'a>(
+        &'a self,
+        name: &'a str,
+        kind: RecordKind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, (u64, Option<Record>)> {
         Box::pin(async move {
-            let script = SCHEDULE_STATUS.keys(1).arg(self.names().last_success(name));
+            let script = READ_RECORD.keys(1).arg(self.names().record(kind, name));
             let deadline = self.deadline(timeout)?;
-            reply::schedule_status(&self.0.topology.run(name, &script, &deadline).await?)
+            reply::time_and_record(&self.0.topology.run(name, &script, &deadline).await?)
         })
     }
 
-    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()> {
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let record = (success.tick_ms, success.period_ms, &success.owner, success.retention_ms);
-            let script = RECORD_SUCCESS.keys(1).arg(self.names().last_success(name)).arg(record);
+            let script = WRITE_RECORD.keys(1).arg(self.names().record(record.kind, name));
+            let script = script.arg((record.number, &record.text, record.retention_ms));
             let deadline = self.deadline(timeout)?;
             self.0.topology.run(name, &script, &deadline).await.map(drop)
         })
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let delete = super::client::batch::command(("DEL", self.names().last_success(name)));
+            let delete = super::client::batch::command(("DEL", self.names().record(kind, name)));
             Ok(self.run_beside_lock(name, &delete, timeout).await? == redis::Value::Int(1))
         })
     }

@@ -32,8 +32,8 @@ pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
 // For periodic jobs.
-pub(super) static SCHEDULE_STATUS: LuaScript = script!("schedule_status.lua");
-pub(super) static RECORD_SUCCESS: LuaScript = script!("record_success.lua");
+pub(super) static READ_RECORD: LuaScript = script!("read_record.lua");
+pub(super) static WRITE_RECORD: LuaScript = script!("write_record.lua");
 // For use during slot migration.
 pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("set_holder_expiry.lua");
 pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");

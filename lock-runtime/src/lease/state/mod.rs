@@ -16,6 +16,7 @@ use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::TimerKey;
 use crate::context::ManagerContext;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
+use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
@@ -302,7 +303,10 @@ impl LeaseInner {
         }
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
-        self.telemetry.lost(self.key(), self.fence, reason, self.held_for());
+        if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
+            self.telemetry
+                .lost(self.key(), self.fence, reason, self.held_for(), suppressed);
+        }
     }
 
     /// Marks the lease as released, which ends renewals. Returns true only for the first caller,

@@ -27,6 +27,8 @@ use crate::mutex::Mutex;
 /// another caller takes the lock first, the worker waits a random time in this range before it
 /// watches the lock again.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
+/// How long a suspect waits if its worker is running another one.
+const SUSPECT_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct WorkerContext {
     pub(super) manager: LockManager,
@@ -35,6 +37,9 @@ pub(super) struct WorkerContext {
     pub(super) watches: Arc<LockWatches>,
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
+    /// Locked while a suspect runs. If two ran together, the one that kills the worker would use up
+    /// the attempts of the other.
+    pub(super) suspect: tokio::sync::Mutex<()>,
 }
 
 impl WorkerContext {
@@ -60,6 +65,15 @@ impl WorkerContext {
 /// If this future is dropped, the body is dropped first, then the lock is released, and finally the
 /// job is returned to the queue.
 pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: LeasedJob) {
+    let Ok(_alone) = job.is_suspect.then(|| context.suspect.try_lock()).transpose() else {
+        let after = AfterRun::settled(JobResult::Postponed {
+            delay: with_jitter(SUSPECT_DELAY),
+            for_lock: false,
+            error: "a worker has stopped while it had this job, and each worker runs only one such job at a time"
+                .to_owned(),
+        });
+        return finish(&context, &lease, &job, None, after).await;
+    };
     let payload = match Payload::decode(&job.payload) {
         Ok(payload) => payload,
         Err(undecodable) => {
@@ -237,11 +251,11 @@ fn truncate(text: &str) -> String {
 async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, after: AfterRun) {
     match lease.settle(after.result.clone()).await {
         Ok(reply) => {
-            telemetry::run_settled(run, job, &after.result, reply, context.manager.0.context.redact_keys);
+            telemetry::run_settled(run, job, &after.result, reply, &context.manager.0.context);
             if let (SettleReply::Settled, Some(delay)) = (reply, after.watch_after) {
                 context.watches.watch(job.id, &job.group, delay);
             }
         }
-        Err(failure) => telemetry::not_settled(job, &failure.reason),
+        Err(failure) => telemetry::not_settled(&context.manager.0.context, job, &failure.reason),
     }
 }

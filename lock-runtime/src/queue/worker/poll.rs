@@ -60,6 +60,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         state: worker.state,
         watches: LockWatches::new(client, stopped),
         reported_functions: Mutex::default(),
+        suspect: tokio::sync::Mutex::default(),
     });
     // `running` is declared after the values that its tasks use, so that the tasks are dropped
     // first.

@@ -50,30 +50,34 @@ pub(in crate::backend) async fn a_call_is_not_leased_before_its_time(fixture: St
     assert!(job.age >= delay);
 }
 
-pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt(fixture: StoreFixture) {
+pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt_unless_it_is_the_first(fixture: StoreFixture) {
     let delay = Duration::from_millis(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
     soon("it is due", async || (fixture.counts().await[0] == 1).then_some(())).await;
-    fixture.abandon(id).await;
+    assert!(!fixture.abandon(id).await.is_suspect);
     let before = fixture.count().await.now;
     let leases = fixture.lease(&request(1, LONG)).await;
     assert_eq!((leases.leased, leases.dead), (Vec::new(), Vec::new()));
     let record = fixture.record(id).await;
-    assert_eq!((record.attempts_made, record.worker), (1, None));
+    assert_eq!((record.attempts_made, record.worker), (0, None));
     assert!(record.error.unwrap().contains("worker stopped"));
     let delay = u64::try_from(retry_delay(delay, 0).as_millis()).unwrap();
     let latest = fixture.count().await.now + delay;
     assert!((before + delay..=latest).contains(&record.at), "{before} {}", record.at);
     let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.attempts_made), (id, 1));
+    assert_eq!((job.id, job.attempts_made, job.is_suspect), (id, 0, true));
+    assert!(fixture.start(&job, SHORT).await);
+    fixture.after(SHORT).await;
+    assert_eq!(fixture.lease_soon().await.attempts_made, 1);
 }
 
 pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
+    fixture.abandon(id).await;
     let mut former = fixture.abandon(id).await;
-    for _ in 0..MAX_STALLS {
+    for _ in 1..MAX_STALLS {
         let job = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
-        assert_eq!(job.attempts_made, 1, "only the first lease was started");
+        assert_eq!(job.attempts_made, 1, "only the second lease has used one");
         assert!(!fixture.start(&former, LONG).await);
         former = job;
         fixture.after(SHORT).await;
@@ -87,6 +91,7 @@ pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_at
     assert_eq!(fixture.record(id).await.attempts_made, 1);
 
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
+    assert!(!fixture.abandon(id).await.is_suspect);
     fixture.abandon(id).await;
     let stalled = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
     fixture.after(SHORT).await;
@@ -132,8 +137,11 @@ pub(in crate::backend) async fn an_ended_lease_is_not_extended(fixture: StoreFix
 }
 
 pub(in crate::backend) async fn a_call_whose_workers_stop_each_time_dies(fixture: StoreFixture) {
-    // There are at least `MAX_WORKER_DEATHS` attempts, because the body may never have begun.
-    for (max_attempts, attempts_made) in [(1, MAX_WORKER_DEATHS), (MAX_WORKER_DEATHS + 1, MAX_WORKER_DEATHS + 1)] {
+    // There is a minimum, because the body may never have begun.
+    for (max_attempts, attempts_made) in [
+        (1, MIN_ATTEMPTS_AFTER_DEATHS),
+        (MIN_ATTEMPTS_AFTER_DEATHS + 1, MIN_ATTEMPTS_AFTER_DEATHS + 1),
+    ] {
         let id = fixture
             .stored(NewJob {
                 max_attempts,

@@ -23,7 +23,7 @@ use uuid::Uuid;
 use crate::backend::Backend;
 use crate::backend::job_store::{
     EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore, LeaseJobsRequest, LeasedJob,
-    LeasedJobs, LookAhead, MAX_WORKER_DEATHS, NewJob, SettleReply,
+    LeasedJobs, LookAhead, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply,
 };
 
 /// The timeout of each operation, and of each condition that a test waits for.
@@ -301,7 +301,7 @@ macro_rules! conformance {
                 as_many_calls_are_leased_as_there_are_tokens
                 the_same_tokens_get_the_same_calls
                 a_call_is_not_leased_before_its_time
-                an_expired_lease_counts_as_an_attempt
+                an_expired_lease_counts_as_an_attempt_unless_it_is_the_first
                 a_lease_that_expires_before_the_start_uses_no_attempt
                 an_extended_lease_does_not_expire
                 an_ended_lease_is_not_extended

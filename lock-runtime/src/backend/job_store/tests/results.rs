@@ -61,6 +61,7 @@ pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_i
     fixture
         .settle(&fixture.lease_one().await, again(Duration::ZERO, false))
         .await;
+    fixture.abandon(id).await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
     assert_eq!(present.attempts_made, 2);

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::table::{JobPhase, JobTable};
 use crate::backend::job_store::{
-    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MAX_WORKER_DEATHS,
+    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
 use crate::telemetry::millis;
@@ -108,7 +108,12 @@ impl JobTable {
                 return;
             };
             let (cause, error) = (EXHAUSTED.to_owned(), WORKER_STOPPED.to_owned());
-            if matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token)) {
+            let is_started = matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token));
+            if is_started {
+                let delay = retry_delay(job.delay, job.attempts_made);
+                (job.due, job.for_lock) = (now.saturating_add(millis(delay)), false);
+            }
+            if is_started && job.stalls > 0 {
                 job.expired = job.started;
                 let result = JobResult::Retry {
                     delay: retry_delay(job.delay, job.attempts_made),
@@ -116,7 +121,7 @@ impl JobTable {
                     cause,
                     error,
                 };
-                self.end_lease(id, &result, MAX_WORKER_DEATHS, now);
+                self.end_lease(id, &result, MIN_ATTEMPTS_AFTER_DEATHS, now);
             } else {
                 job.stalls += 1;
                 job.error = Some(error);
@@ -157,6 +162,7 @@ impl JobTable {
             delay: job.delay,
             early: Duration::from_millis(job.due.saturating_sub(now)),
             age: Duration::from_millis(now.saturating_sub(job.stored)),
+            is_suspect: job.stalls > 0,
         })
     }
 

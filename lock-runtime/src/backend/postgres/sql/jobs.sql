@@ -127,7 +127,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job,
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN jsonb_build_object('id', j.id, 'key', j.key, 'payload', j.payload, 'tried', j.tried,
-    'attempts', j.attempts,
+    'attempts', j.attempts, 'stalls', j.stalls,
     'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due'
       ELSE 'delayed' END,
     'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms,
@@ -146,9 +146,11 @@ DECLARE
   dying distributed_lock.job[] := '{}';
   dead uuid[] := '{}';
   checked bigint;
+  uses_attempt boolean;
 BEGIN
   FOR j IN
     SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock
+      AND NOT is_blocked(jsonb_build_object('id', id))
     ORDER BY state_at LIMIT 32
   LOOP
     j.error :=
@@ -158,12 +160,12 @@ BEGIN
       j.due_at := clock + from_ms(
         least(j.delay_ms * 2 ^ least(j.tried, 40),
           greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
-      j.tried := j.tried + 1;
       j.waits_for_lock := false;
-    ELSE
-      j.stalls := j.stalls + 1;
     END IF;
-    PERFORM end_lease(j, CASE WHEN j.is_started THEN 'expired' ELSE 'ended' END);
+    uses_attempt := j.is_started AND j.stalls > 0;
+    j.tried := j.tried + uses_attempt::integer;
+    j.stalls := j.stalls + (NOT uses_attempt)::integer;
+    PERFORM end_lease(j, CASE WHEN uses_attempt THEN 'expired' ELSE 'ended' END);
     IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint)
       OR j.stalls >= (request->'max_stalls')::bigint
     THEN
@@ -186,7 +188,7 @@ BEGIN
       ORDER BY state_at LIMIT 32
     LOOP
       EXIT WHEN epoch_us(j.state_at) > checked;
-      CONTINUE WHEN request->'supported' ? j.id::text;
+      CONTINUE WHEN request->'supported' ? j.id::text OR is_blocked(jsonb_build_object('id', j.id));
       j.error := request->>'unsupported_error' || j.error;
       dying := dying || j;
     END LOOP;
@@ -213,7 +215,8 @@ DECLARE
   upcoming jsonb[] := '{}';
 BEGIN
   FOR chosen IN
-    SELECT id FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 100
+    SELECT id FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
+    ORDER BY position LIMIT 100
   LOOP
     PERFORM admit(chosen, clock);
   END LOOP;
@@ -223,9 +226,10 @@ BEGIN
     IF chosen IS NULL AND bytes_left > 0 AND get_memo('job lease', new_token::text) IS NULL THEN
       chosen := coalesce(
         (SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
-          WHERE (SELECT state FROM job WHERE id = wanted::uuid) = 'unsupported' LIMIT 1),
+          WHERE (SELECT state FROM job WHERE id = wanted::uuid AND is_free(tableoid, ctid, xmax))
+            = 'unsupported' LIMIT 1),
         (SELECT id FROM job WHERE namespace = queue AND ready_at <= clock
-          ORDER BY ready_at, position LIMIT 1));
+          AND is_free(tableoid, ctid, xmax) ORDER BY ready_at, position LIMIT 1));
     END IF;
     CONTINUE WHEN chosen IS NULL;
     UPDATE job SET state = 'running', state_at = clock + from_ms((request->'lease_ms')::bigint),
@@ -438,8 +442,10 @@ BEGIN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
       UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint),
         is_started = is_started OR request ? 'starts'
-        WHERE token = lease_token;
-      extended := extended || FOUND;
+        WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
+      -- The lease of a locked row does not expire, but its body must not start.
+      extended := extended || (FOUND
+        OR (NOT request ? 'starts' AND EXISTS (SELECT FROM job WHERE token = lease_token)));
     END LOOP;
     RETURN to_jsonb(extended);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, j, clock));
@@ -477,7 +483,7 @@ BEGIN
     RETURN to_jsonb(get_memo('job retry', request->>'request') IS NOT NULL);
   WHEN 'sweep_dead' THEN
     FOR j IN
-      SELECT * FROM job WHERE namespace = queue AND state = 'dead'
+      SELECT * FROM job WHERE namespace = queue AND state = 'dead' AND is_free(tableoid, ctid, xmax)
       ORDER BY state_at LIMIT (request->'limit')::bigint
     LOOP
       EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;

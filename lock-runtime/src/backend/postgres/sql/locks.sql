@@ -617,18 +617,19 @@ BEGIN
     WHERE kind = 'result' AND key = lock_name AND until > clock);
 END $$;
 
--- Records a success of a periodic job, unless the same or a later tick is already recorded.
-CREATE OR REPLACE FUNCTION distributed_lock.record_success(request jsonb, clock timestamptz)
+-- Replaces a record of a periodic job, unless it has the same or a larger number.
+CREATE OR REPLACE FUNCTION distributed_lock.write_record(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
 BEGIN
-  IF split_part(get_memo('success', lock_name), ' ', 1)::bigint >= (request->'tick_ms')::bigint THEN
+  IF split_part(get_memo(request->>'kind', lock_name), ' ', 1)::bigint
+    >= (request->'number')::bigint
+  THEN
     RETURN 'false';
   END IF;
-  PERFORM set_memo('success', lock_name,
-    concat_ws(' ', request->>'tick_ms', epoch_us(clock) / 1000, request->>'period_ms',
-      request->>'owner'),
+  PERFORM set_memo(request->>'kind', lock_name,
+    concat_ws(' ', request->>'number', epoch_us(clock) / 1000, request->>'text'),
     from_ms((request->'retention_ms')::bigint));
   RETURN 'true';
 END $$;

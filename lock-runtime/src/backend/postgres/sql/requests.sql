@@ -159,6 +159,74 @@ CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE
     set_config('client_min_messages', 'warning', true))
 $$;
 
+-- Returns true if a transaction from outside, such as an operator's, has changed or locked this
+-- row. `locker` is the row's `xmax`. A tie does not count, and neither does a statement of this
+-- library, which ends by itself.
+CREATE OR REPLACE FUNCTION distributed_lock.is_locked(relation oid, place tid, locker xid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  next_id bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
+  -- `xmax` has only the low 32 bits of the id.
+  behind bigint := (next_id - locker::text::bigint) & 4294967295;
+  is_skipped boolean;
+BEGIN
+  -- `xmax` stays after its transaction has ended. Find that out without a lock, which is a write.
+  IF (CASE WHEN behind BETWEEN 1 AND least(next_id - 3, 2147483647)
+    THEN pg_xact_status((next_id - behind)::text::xid8) IS DISTINCT FROM 'in progress' END)
+    OR locker = pg_current_xact_id_if_assigned()::xid
+  THEN
+    RETURN false;
+  END IF;
+  -- Look for a tie before locking the row beside it, which would hide its id from `open_tie`.
+  PERFORM pg_stat_clear_snapshot();
+  IF EXISTS (SELECT FROM pg_stat_activity WHERE backend_xid = locker
+    AND (starts_with(query, 'CALL distributed_lock.')
+      OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = 1819239277)))
+  THEN
+    RETURN false;
+  END IF;
+  EXECUTE format('SELECT NOT EXISTS (SELECT FROM %1$s WHERE ctid = $1 FOR NO KEY UPDATE SKIP LOCKED)
+    FROM %1$s WHERE ctid = $1', relation::regclass) INTO is_skipped USING place;
+  RETURN is_skipped IS TRUE;
+END $$;
+
+-- The opposite of `is_locked`. The planner inlines it, so most rows cost one comparison.
+CREATE OR REPLACE FUNCTION distributed_lock.is_free(relation oid, place tid, locker xid)
+RETURNS boolean LANGUAGE sql
+AS $$ SELECT CASE WHEN locker = 0 THEN true
+  ELSE NOT distributed_lock.is_locked(relation, place, locker) END $$;
+
+-- Returns true if the request could have to wait for a locked row. All requests of the manager
+-- would wait behind it, so it fails instead.
+CREATE OR REPLACE FUNCTION distributed_lock.is_blocked(request jsonb)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  IF request ? 'id' THEN
+    -- The end of a job changes the next one in its group.
+    RETURN EXISTS (SELECT FROM (
+      SELECT tableoid, ctid, xmax FROM job WHERE id = (request->>'id')::uuid
+      UNION ALL
+      (SELECT tableoid, ctid, xmax FROM job
+        WHERE job_group = (SELECT job_group FROM job WHERE id = (request->>'id')::uuid AND is_first)
+        ORDER BY is_first DESC, position LIMIT 2)
+    ) jobs WHERE NOT is_free(tableoid, ctid, xmax));
+  END IF;
+  RETURN EXISTS (SELECT FROM jsonb_array_elements_text(request->'names') lock_name, LATERAL (
+    SELECT tableoid, ctid, xmax FROM holder
+    WHERE name = lock_name AND token = (request->>'token')::uuid
+    UNION ALL
+    SELECT tableoid, ctid, xmax FROM holder
+    WHERE name = lock_name AND request->>'do' = 'force_release'
+    UNION ALL
+    SELECT tableoid, ctid, xmax FROM waiter
+    WHERE is_of(name, number, lock_name, horizon_of(lock_name))
+    UNION ALL
+    SELECT tableoid, ctid, xmax FROM memo
+    WHERE request ? 'kind' AND kind = request->>'kind' AND key = lock_name
+      AND until > clock_timestamp()
+    OFFSET 0) claims WHERE NOT is_free(claims.tableoid, claims.ctid, claims.xmax));
+END $$;
+
 -- Runs a batch of requests. The `SET enable_*` clauses force index scans. Otherwise PostgreSQL
 -- could cache a plan with a sequential scan while the tables are empty, and keep using it when they
 -- are large.
@@ -174,6 +242,10 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
+  -- After a failover, the former primary may stay up. A client that only reads must leave it, too.
+  IF current_setting('transaction_read_only') = 'on' THEN
+    RAISE 'this session is read-only' USING ERRCODE = 'read_only_sql_transaction';
+  END IF;
   -- Take an advisory lock for each lock name, so that requests for the same name run one after
   -- another. Unlike a row lock, an advisory lock writes nothing. The first branch is a fast path:
   -- there are at most two requests, and they use a single lock name.
@@ -194,6 +266,10 @@ BEGIN
   FOR i IN 1 .. jsonb_array_length(requests) LOOP
     CONTINUE WHEN replies[i] IS NOT NULL;
     request := requests->(i - 1);
+    IF request ? 'names' AND request->>'do' <> 'inspect' AND is_blocked(request) THEN
+      replies[i] := '{"is_blocked": true}';
+      CONTINUE;
+    END IF;
     -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
     -- it is granted.
     clock := clock_timestamp();
@@ -210,7 +286,8 @@ BEGIN
     WHEN 'list' THEN reply := list(request, clock);
     WHEN 'result_remaining' THEN reply := result_remaining(request->>'key', clock);
     WHEN 'schedule_status' THEN
-      reply := jsonb_build_array(epoch_us(clock) / 1000, get_memo('success', request->>'name'));
+      reply :=
+        jsonb_build_array(epoch_us(clock) / 1000, get_memo(request->>'kind', request->>'name'));
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE
@@ -220,7 +297,7 @@ BEGIN
         WHEN 'force_release' THEN force_release(request, clock)
         WHEN 'release_with_result' THEN release_with_result(request, clock)
         WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
-        WHEN 'record_success' THEN record_success(request, clock)
+        WHEN 'write_record' THEN write_record(request, clock)
         WHEN 'forget' THEN forget(request, clock)
         ELSE apply_to_jobs(request, clock)
       END;
@@ -288,21 +365,24 @@ BEGIN
   LOOP
     DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo
       WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
+    IF NOT FOUND THEN
+      -- `acquire` creates a new horizon if a search is slow again.
+      DELETE FROM horizon WHERE ctid = ANY (ARRAY(SELECT ctid FROM horizon
+        WHERE number < epoch_us(clock - interval '1 hour') LIMIT 200 FOR UPDATE SKIP LOCKED));
+    END IF;
     EXIT WHEN NOT FOUND;
     IF clock_timestamp() > clock + '10 ms' THEN
       RETURN 'true';
     END IF;
   END LOOP;
-  -- Delete horizons older than an hour. `acquire` creates a new one if a search is slow again.
-  DELETE FROM horizon WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM horizon WHERE name >= '' AND number < epoch_us(clock - interval '1 hour')
-    LIMIT 200 FOR UPDATE SKIP LOCKED));
   FOR lock_name IN
     SELECT name
     FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
     WHERE until < clock - interval '1 minute' LIMIT 200
   LOOP
-    IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
+    IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name))
+      AND NOT is_blocked(jsonb_build_object('names', ARRAY[lock_name]))
+    THEN
       PERFORM delete_expired(lock_name, clock);
       swept := swept + (NOT EXISTS (SELECT FROM holders(lock_name)))::integer;
     END IF;

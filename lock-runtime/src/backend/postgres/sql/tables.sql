@@ -57,7 +57,7 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- Values that expire: cached results of `once`, the last success of a periodic job, who
+    -- Values that expire: cached results of `once`, the records of a periodic job, who
     -- force-released a lock, and how a job ended.
     CREATE TABLE distributed_lock.memo (
       kind text COLLATE "C",
@@ -110,7 +110,7 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
   THEN
-    -- `stalls` counts how often a worker's lease on the job expired before the body started.
+    -- `stalls` counts the expired leases of the job that have used no attempt.
     ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false,
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
@@ -127,6 +127,10 @@ BEGIN
     -- `name || '' = …` uses these indexes, and `name = …` uses the primary key.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
+  END IF;
+
+  IF to_regclass('distributed_lock.horizon_number_idx') IS NULL THEN
+    CREATE INDEX horizon_number_idx ON distributed_lock.horizon (number);
   END IF;
 
   DELETE FROM distributed_lock.version;

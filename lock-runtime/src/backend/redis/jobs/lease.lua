@@ -9,13 +9,13 @@
 --   11     number of unsupported jobs to return
 --   12     how long a job may stay unsupported before it becomes a dead letter
 --   13     prefix for the error text of such a dead letter
---   14     how many times a job's lease may expire before its body starts
+--   14     how many times a job's lease may expire without using an attempt
 --   15     number of jobs that other workers marked unsupported but this worker can run
 --   16...  the ids of those jobs, then one lease token for each job that may be leased
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
---   leased       {id, token, group, payload, tried, attempts, delay, early, age}
+--   leased       {id, token, group, payload, tried, attempts, delay, early, age, stalls}
 --   upcoming     {id, group}
 --   unsupported  {id, position, payload}
 local lease, max_delay, worker, upcoming =
@@ -44,7 +44,11 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
   if record.started then
     record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40),
       math.max(record.delay, max_delay))
-    record.tried, record.for_lock = record.tried + 1, 0
+    record.for_lock = 0
+  end
+  local uses_attempt = record.started and record.stalls
+  if uses_attempt then
+    record.tried = record.tried + 1
   else
     record.stalls = (record.stalls or 0) + 1
   end
@@ -54,7 +58,7 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
     must_notify = dead_letter(id, record, 'exhausted', record.error, 'ended') or must_notify
     dead[#dead + 1] = id
   else
-    end_lease(id, record, record.started and 'expired' or 'ended')
+    end_lease(id, record, uses_attempt and 'expired' or 'ended')
     wait(id, record, true)
   end
 end
@@ -67,7 +71,7 @@ local function add_leased(id, record)
   bytes = bytes + #payload
   leased[#leased + 1] = {
     id, record.token, record.group, payload, record.tried, record.attempts, record.delay,
-    math.max(0, record.due - record.leased), math.max(0, now - record.stored),
+    math.max(0, record.due - record.leased), math.max(0, now - record.stored), record.stalls or 0,
   }
 end
 

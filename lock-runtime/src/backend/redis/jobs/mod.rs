@@ -25,7 +25,7 @@ use self::scripts::{
 use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
-    JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
+    JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob,
     SettleReply, UNSUPPORTED_ERROR,
 };
 use crate::backend::redis::client::batch::command;
@@ -175,7 +175,7 @@ impl JobStore for RedisJobStore {
         let script = self
             .call(&LEASE)
             .arg((lease_millis(request.lease), millis(MAX_RETRY_DELAY), &request.worker))
-            .arg((upcoming.min(MAX_LISTED as usize), which, MAX_WORKER_DEATHS))
+            .arg((upcoming.min(MAX_LISTED as usize), which, MIN_ATTEMPTS_AFTER_DEATHS))
             .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
             .arg((check_limit, millis(request.max_unsupported_time)))
             .arg((UNSUPPORTED_ERROR, MAX_STALLS, supported.len()))

@@ -69,7 +69,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
 }
 
 fn leased_job(reply: &Value) -> Option<LeasedJob> {
-    let [id, token, group, payload, made, max, delay, early, age] = array(reply)? else {
+    let [id, token, group, payload, made, max, delay, early, age, stalls] = array(reply)? else {
         return None;
     };
     Some(LeasedJob {
@@ -82,6 +82,7 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         delay: duration(delay)?,
         early: duration(early)?,
         age: duration(age)?,
+        is_suspect: count(stalls)? > 0,
     })
 }
 

@@ -86,9 +86,10 @@ impl QuorumServers {
         let counters = pending_claim.reset_counters();
         let mut votes = FanOut::new(self, &background, |server| {
             let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
-            let counters = Arc::clone(&counters);
+            let (counters, health) = (Arc::clone(&counters), Arc::clone(&self.health[server]));
             let vote = request_vote(pending_claim, server, self.members[server].clone(), request, timeout);
             vote.inspect(move |vote| {
+                health.record(vote);
                 let counter = match vote {
                     Ok(Vote::Counted { .. }) => proposal - 1,
                     Ok(Vote::Ahead { counter, .. }) => *counter,
@@ -145,7 +146,7 @@ impl QuorumServers {
             VoteResult::Held(holder) => {
                 return Ok(Acquired::refused(holder.unwrap_or_else(|| StoredLock::unknown(None))));
             }
-            VoteResult::Split => return Err(split_vote()),
+            VoteResult::Split => return Err(split_vote(&count.failures)),
             VoteResult::Undecided => return Err(no_majority(count.failures, "voted")),
         };
         unfinished.is_granted = true;
@@ -227,12 +228,11 @@ fn token_reached() -> BackendError {
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
 /// delay, with a new owner token.
-fn split_vote() -> BackendError {
-    BackendError::new(
-        BackendErrorKind::Split,
-        Applied::Unknown,
-        "several callers requested the lock at the same time, and none got it on a majority of the Redlock servers; retry the acquire",
-    )
+fn split_vote(failures: &[BackendError]) -> BackendError {
+    let mut reason =
+        "no caller has the lock on a majority of the Redlock servers that have replied; retry the acquire".to_owned();
+    reason.extend(failures.iter().flat_map(|failure| ["; ", &failure.reason]));
+    BackendError::new(BackendErrorKind::Split, Applied::Unknown, reason)
 }
 
 #[cfg(test)]

@@ -133,6 +133,7 @@ impl QuorumServers {
         let members = self.members.iter().map(|member| member.in_namespace(namespace));
         Self {
             members: members.collect(),
+            health: self.health.clone(),
             restart_guard: Arc::clone(&self.restart_guard),
             data_loss_epoch: Arc::clone(&self.data_loss_epoch),
             background: self.background.clone(),

@@ -77,7 +77,7 @@ use tokio::sync::watch;
 
 use self::fence_proposer::FenceProposals;
 use self::restart_guard::RestartGuard;
-use self::servers::QuorumServers;
+use self::servers::{Health, QuorumServers};
 use self::subscription::QuorumSubscription;
 use crate::backend::notifier::Notifier;
 use crate::backend::redis::RedisBackend;
@@ -86,8 +86,8 @@ use crate::backend::redis::client::url::endpoint;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult,
-    BoxFuture, Capabilities, Claim, Release, Released, Renewed, SubscribeTo, Subscription, invalid,
+    AcquireRequest, Acquired, Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture, Capabilities,
+    Claim, Release, Released, Renewals, SubscribeTo, Subscription, invalid, renewed_together,
 };
 use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
@@ -130,6 +130,10 @@ impl RedlockBackend {
             return Err(invalid("host and port", reason));
         }
         let data_loss_epoch = Arc::new(watch::Sender::new(0));
+        let health = endpoints
+            .iter()
+            .map(|endpoint| Health::new(endpoint.address()))
+            .collect();
         let restart_guard = RestartGuard::new(endpoints, settings);
         let background = RuntimeRef::default();
         let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), settings);
@@ -144,6 +148,7 @@ impl RedlockBackend {
         Ok(Self(Arc::new(QuorumServers {
             restart_guard,
             members,
+            health,
             data_loss_epoch,
             claims: Default::default(),
             releases: ReleaseRetries::new(background.clone()),
@@ -176,19 +181,21 @@ impl Backend for RedlockBackend {
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
             let usable = replies.iter().filter(|reply| reply.is_ok()).count();
             let mut reasons = Vec::new();
-            for error in replies.into_iter().filter_map(Result::err) {
-                match error {
-                    LockError::Unavailable { reason, .. } => reasons.push(reason),
+            for (health, reply) in self.0.health.iter().zip(replies) {
+                match reply {
+                    Ok(()) => {}
+                    Err(LockError::Unavailable { reason, .. }) => reasons.push((health, reason)),
                     // A configuration error is fatal even if a majority is usable.
-                    error => return Err(error),
+                    Err(error) => return Err(error),
                 }
             }
             if usable + self.0.restart_guard.suspended_count() >= self.0.quorum() {
-                for reason in reasons {
-                    tracing::warn!(reason, "one of the Redlock servers is unavailable");
+                for (health, reason) in reasons {
+                    health.report_down(&reason);
                 }
                 return Ok(());
             }
+            let reasons: Vec<_> = reasons.into_iter().map(|(_, reason)| reason).collect();
             Err(LockError::unavailable(format!(
                 "{usable} of {count} Redlock servers can be used, but a majority is needed: {}",
                 reasons.join("; ")
@@ -215,15 +222,9 @@ impl Backend for RedlockBackend {
         Box::pin(self.0.raise_fence(claim, fence, timeout))
     }
 
-    fn renew<'a>(
-        &'a self,
-        claims: &'a [(&'a Claim, Duration)],
-        timeout: Duration,
-    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
-        Box::pin(async move {
-            let renewed = self.0.renew(claims, timeout).await;
-            renewed.unwrap_or_else(|failure| vec![Err(failure)])
-        })
+    fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
+        let renewals = self.0.renew(claims, timeout);
+        renewals.unwrap_or_else(|failure| renewed_together(std::future::ready(vec![Err(failure)])))
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released> {

@@ -1,7 +1,10 @@
 //! Renews leases on a majority, and restores them on servers that lost them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
 
 use super::acquire::request_vote;
 use super::fan_out::FanOut;
@@ -9,42 +12,55 @@ use super::no_majority;
 use super::quorum::RenewalCount;
 use super::server_requests::vote_script;
 use super::servers::QuorumServers;
-use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};
+use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewals, Renewed};
 
 impl QuorumServers {
-    /// Renews the claims on all servers. Returns as soon as enough servers have replied to decide
-    /// the result of every claim.
-    pub(super) async fn renew(
-        &self,
-        claims: &[(&Claim, Duration)],
+    /// Renews the claims on all servers. Yields a claim's result as soon as enough servers have
+    /// replied to decide it.
+    pub(super) fn renew<'a>(
+        &'a self,
+        claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BackendResult<Vec<BackendResult<Renewed>>> {
+    ) -> BackendResult<Renewals<'a>> {
         let owned: Arc<Vec<(Claim, Duration)>> =
             Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
-        let mut renewals = FanOut::new(self, &self.background()?, |server| {
+        let servers = FanOut::new(self, &self.background()?, |server| {
             let (member, owned) = (self.members[server].clone(), Arc::clone(&owned));
+            let health = Arc::clone(&self.health[server]);
             async move {
                 let claims: Vec<_> = owned.iter().map(|(claim, ttl)| (claim, *ttl)).collect();
-                (server, member.renew(&claims, timeout).await)
+                let replies: Vec<_> = member.renew(&claims, timeout).collect().await;
+                replies.iter().take(1).for_each(|(_, reply)| health.record(reply));
+                (server, replies)
             }
         });
-        let new = || RenewalCount::new(self.members.len(), self.quorum());
-        let mut counts: Vec<RenewalCount> = claims.iter().map(|_| new()).collect();
-        while counts.iter().any(|count| count.result().is_none())
-            && let Some((server, replies)) = renewals.next().await
-        {
-            for (count, reply) in counts.iter_mut().zip(replies) {
-                count.add(server, reply);
-            }
-        }
-        let results = counts.into_iter().zip(claims).map(|(count, (claim, ttl))| {
-            let result = count.result();
+        let new = |index| (index, RenewalCount::new(self.members.len(), self.quorum()));
+        let undecided: BTreeMap<_, _> = (0..claims.len()).map(new).collect();
+        let decisions = stream::unfold((servers, undecided), move |(mut servers, mut undecided)| async move {
+            undecided.first_key_value()?;
+            let decided = match servers.next().await {
+                Some((server, replies)) => {
+                    for (index, reply) in replies {
+                        undecided.entry(index).and_modify(|count| count.add(server, reply));
+                    }
+                    let (decided, rest) = undecided.into_iter().partition(|(_, count)| count.result().is_some());
+                    undecided = rest;
+                    decided
+                }
+                None => std::mem::take(&mut undecided),
+            };
+            Some((stream::iter(decided), (servers, undecided)))
+        });
+        Ok(Box::pin(decisions.flatten().map(move |(index, count)| {
+            let ((claim, ttl), result) = (claims[index], count.result());
             if result == Some(Renewed::Extended) {
-                self.restore_lost(claim, *ttl, &count.missing_on);
+                self.restore_lost(claim, ttl, &count.missing_on);
             }
-            result.ok_or_else(|| no_majority(count.failures, "extended the lease"))
-        });
-        Ok(results.collect())
+            (
+                index,
+                result.ok_or_else(|| no_majority(count.failures, "extended the lease")),
+            )
+        })))
     }
 
     /// Acquires the lock again on `members`, the servers whose renewal reply said that it is

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -11,13 +12,15 @@ use super::pending_claim::PendingClaim;
 use super::restart_guard::RestartGuard;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::{BackendResult, Claim, runtime_ended};
+use crate::backend::{BackendErrorKind, BackendResult, Claim, runtime_ended};
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::key::Key;
 use crate::mutex::Mutex;
 
 pub(super) struct QuorumServers {
     pub(super) members: Vec<RedisBackend>,
+    /// One for each member.
+    pub(super) health: Vec<Arc<Health>>,
     /// Decides which servers may vote.
     pub(super) restart_guard: Arc<RestartGuard>,
     /// Increases on each reconnection to any server, because that server may have lost data.
@@ -53,6 +56,50 @@ impl QuorumServers {
 
     pub(super) fn remove_claim(&self, claim: &Claim) -> Option<Arc<PendingClaim>> {
         self.claims.lock().remove(&id(claim))
+    }
+}
+
+/// Warns once when a server goes down. Calls go on working, so nothing else would show that the
+/// next failure stops them.
+pub(super) struct Health {
+    address: String,
+    has_failed: AtomicBool,
+    is_reported: AtomicBool,
+}
+
+impl Health {
+    pub(super) fn new(address: String) -> Arc<Self> {
+        Arc::new(Self {
+            address,
+            has_failed: AtomicBool::new(false),
+            is_reported: AtomicBool::new(false),
+        })
+    }
+
+    /// Records how a request has ended. One failure is normal, because servers and proxies close
+    /// idle connections.
+    pub(super) fn record<T>(&self, reply: &BackendResult<T>) {
+        let Err(failure) = reply else {
+            self.has_failed.store(false, Ordering::Relaxed);
+            if self.is_reported.swap(false, Ordering::Relaxed) {
+                tracing::info!(server = self.address, "a Redlock server is available again");
+            }
+            return;
+        };
+        let is_down = matches!(failure.kind, BackendErrorKind::Transient | BackendErrorKind::Permanent);
+        if is_down && self.has_failed.swap(true, Ordering::Relaxed) {
+            self.report_down(&failure.reason);
+        }
+    }
+
+    pub(super) fn report_down(&self, reason: &str) {
+        if !self.is_reported.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                server = self.address,
+                reason,
+                "one of the Redlock servers is unavailable"
+            );
+        }
     }
 }
 

@@ -1,0 +1,69 @@
+//! Limits the warnings that one call, lease, job or schedule causes. In an outage, all of them
+//! would log the same.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::background::clock::{BootInstant, Clock};
+use crate::mutex::Mutex;
+
+/// How many warnings of one kind may be logged at once.
+const BURST: u32 = 3;
+/// The time after which there is room for one more.
+const INTERVAL: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Warning {
+    LeaseLost,
+    ReleasedLate,
+    CandidateRefused,
+    RunFailed,
+    SuccessNotRecorded,
+    #[cfg(feature = "once")]
+    NotCached,
+    #[cfg(feature = "queue")]
+    JobFailed,
+    #[cfg(feature = "queue")]
+    JobLeaseExpired,
+    #[cfg(feature = "queue")]
+    JobNotSettled,
+    #[cfg(feature = "queue")]
+    JobNotWithdrawn,
+}
+
+/// A token bucket for each kind: when it is full again, and how many warnings it has suppressed.
+#[derive(Default)]
+pub(crate) struct Warnings(Mutex<HashMap<Warning, (BootInstant, u64)>>);
+
+impl Warnings {
+    /// Returns `None` if the warning must not be logged. Otherwise returns how many of its kind
+    /// were suppressed since the last one.
+    pub(crate) fn admit(&self, kind: Warning) -> Option<u64> {
+        let now = Clock::for_caller().now();
+        let mut buckets = self.0.lock();
+        let (full_at, suppressed) = buckets.entry(kind).or_insert((now, 0));
+        if full_at.since(now) > INTERVAL * (BURST - 1) {
+            *suppressed += 1;
+            return None;
+        }
+        *full_at = now.max(*full_at).plus(INTERVAL);
+        Some(std::mem::take(suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_is_logged_and_then_one_warning_in_each_interval_with_a_count_of_the_rest() {
+        let warnings = Warnings::default();
+        let logged = |kind| (0..10).filter_map(|_| warnings.admit(kind)).collect::<Vec<_>>();
+        assert_eq!(logged(Warning::LeaseLost), [0, 0, 0]);
+        assert_eq!(logged(Warning::RunFailed), [0, 0, 0]);
+        tokio::time::sleep(INTERVAL).await;
+        assert_eq!(logged(Warning::LeaseLost), [7]);
+        tokio::time::sleep(INTERVAL * 100).await;
+        assert_eq!(logged(Warning::LeaseLost), [9, 0, 0]);
+    }
+}

@@ -1,0 +1,163 @@
+//! What operators do beside running services: open transactions, failovers, and short-lived roles.
+
+use std::time::Duration;
+
+use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, distributed_lock};
+use lock_test_postgres::PostgresServer;
+use lock_tests::{Fixture, Proxy, eventually, spawn, within};
+
+use crate::support::{LONG, SECOND, SOON, assert_says, connect, hold, is_taken, session, sql, until_waiting};
+
+#[distributed_lock(key = "task:<number>", on_conflict = "queue", delay = "10ms", manager = locks)]
+async fn task(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, LockError> {
+    Ok(Outcome::Done(()))
+}
+
+async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::Ticket {
+    let guard = hold(locks, &format!("task:{number}")).await;
+    let ticket = task(locks, number).await.unwrap().ticket().unwrap();
+    guard.release().await.unwrap();
+    ticket
+}
+
+async fn until_done(locks: &LockManager, ticket: lock_runtime::Ticket) {
+    let outcome = within(SOON, "the job", locks.queue().wait(ticket)).await;
+    assert_eq!(outcome.unwrap(), JobOutcome::Done);
+}
+
+/// Makes calls for another key for two seconds. Fails if a statement waits for a row meanwhile.
+async fn assert_nothing_waits(fixture: &Fixture) {
+    let observer = session(fixture.url(), "").await;
+    let waits =
+        "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event IN ('transactionid', 'tuple')";
+    for _ in 0..40 {
+        assert!(observer.query(waits, &[]).await.unwrap().is_empty());
+        hold(fixture.manager(), "other").await.release().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key() {
+    for tables in [&["holder"][..], &["holder", "waiter"]] {
+        let fixture = Fixture::postgres().await;
+        let locks = fixture.manager();
+        let guard = hold(locks, "job").await;
+        let waiter = spawn(locks.lock("job").wait(LONG).acquire());
+        until_waiting(locks, "job", 1).await;
+        let deletes: String = tables
+            .iter()
+            .map(|table| format!("DELETE FROM distributed_lock.{table};"))
+            .collect();
+        let operator = session(fixture.url(), &format!("BEGIN; {deletes}")).await;
+        let (release, forced, ()) = tokio::join!(
+            guard.release(),
+            locks.force_release("job"),
+            assert_nothing_waits(&fixture)
+        );
+        assert_says(&release.unwrap_err(), "an open transaction");
+        assert_says(&forced.unwrap_err(), "an open transaction");
+        operator.batch_execute("ROLLBACK").await.unwrap();
+        drop(within(SOON, "the waiter", waiter).await.unwrap().unwrap());
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_an_open_transaction_has_deleted_delays_no_other_job() {
+    let fixture = Fixture::postgres().await;
+    let locks = fixture.manager();
+    let first = enqueue(locks, 1).await;
+    let operator = session(fixture.url(), "BEGIN; DELETE FROM distributed_lock.job").await;
+    let second = enqueue(locks, 2).await;
+    let _worker = spawn(
+        locks
+            .worker()
+            .state(locks.clone())
+            .run_until(std::future::pending::<()>()),
+    );
+    let queue = locks.queue();
+    let (cancelled, (), ()) = tokio::join!(
+        queue.cancel(first),
+        until_done(locks, second),
+        assert_nothing_waits(&fixture)
+    );
+    assert_says(&cancelled.unwrap_err(), "an open transaction");
+    operator.batch_execute("ROLLBACK").await.unwrap();
+    until_done(locks, first).await;
+}
+
+#[tokio::test]
+async fn an_idle_worker_leaves_a_former_primary_that_stays_up() {
+    let (old, new) = (PostgresServer::start(), PostgresServer::start());
+    let address = Proxy::to_port(old.port());
+    let locks = connect(&old.url_at(address.port())).await;
+    let _worker = spawn(
+        locks
+            .worker()
+            .state(locks.clone())
+            .run_until(std::future::pending::<()>()),
+    );
+    until_done(&locks, enqueue(&locks, 1).await).await;
+    assert_eq!(locks.queue().counts().await.unwrap().due, 0);
+
+    address.lead_to_port(new.port());
+    old.sql("ALTER SYSTEM SET default_transaction_read_only = on");
+    old.sql("SELECT pg_reload_conf()");
+    eventually("the reload", SOON, async || {
+        old.sql("SHOW transaction_read_only") == "on"
+    })
+    .await;
+    let direct = connect(&new.url()).await;
+    let guard = hold(&direct, "task:2").await;
+    let ticket = task(&direct, 2).await.unwrap().ticket().unwrap();
+    let counts = locks.queue().counts().await.unwrap();
+    assert_eq!(counts.due + counts.delayed + counts.running, 1);
+    assert!(is_taken(&locks, "task:2").await);
+    guard.release().await.unwrap();
+    until_done(&direct, ticket).await;
+}
+
+#[tokio::test]
+async fn one_sweep_deletes_all_old_horizons() {
+    let fixture = Fixture::postgres().await;
+    sql(
+        &fixture,
+        "INSERT INTO distributed_lock.horizon SELECT 'lock:' || n, n FROM generate_series(1, 5000) n",
+    );
+    drop(hold(fixture.manager(), "job").await);
+    let is_swept = || {
+        sql(
+            &fixture,
+            "SELECT count(*) FROM distributed_lock.horizon WHERE number <= 5000",
+        ) == "0"
+    };
+    eventually("the sweep", SOON, async || is_swept()).await;
+}
+
+#[tokio::test]
+async fn the_schema_belongs_to_the_group_of_a_short_lived_role() {
+    let server = PostgresServer::start();
+    server.sql("CREATE ROLE monday LOGIN IN ROLE shop; CREATE ROLE tuesday LOGIN IN ROLE shop");
+    for role in ["monday", "tuesday"] {
+        let builder = LockManager::builder().url(server.url());
+        let locks = builder
+            .credentials(move || async move { Ok((role, "")) })
+            .connect()
+            .await
+            .unwrap();
+        hold(&locks, "job").await.release().await.unwrap();
+        // This fails if the role owns anything.
+        server.sql(&format!("DROP ROLE {role}"));
+    }
+}
+
+#[tokio::test]
+async fn a_credentials_callback_may_take_longer_than_a_login() {
+    let fixture = Fixture::postgres().await;
+    let slow = async || {
+        tokio::time::sleep(6 * SECOND).await;
+        Ok(("shop", ""))
+    };
+    let locks = fixture.builder().credentials(slow).connect().await.unwrap();
+    hold(&locks, "job").await.release().await.unwrap();
+}

@@ -1,0 +1,84 @@
+//! One server of several is down, and harms only the calls that need it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::traces::Traces;
+use lock_tests::{ClusterGroup, Proxy, RedlockGroup, eventually, spawn, within};
+
+use crate::support::{LATE, LONG, full, manager, works, works_again};
+
+#[distributed_lock(key = "sweep:<round>", on_conflict = "skip", manager = locks)]
+async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError> {
+    Ok(Some(()))
+}
+
+#[tokio::test]
+async fn of_two_replicas_that_split_the_live_redlock_servers_one_runs_and_both_name_the_dead_server() {
+    let (mut group, traces) = (RedlockGroup::start(3), Traces::of_process());
+    let replica = async |near: usize| {
+        let rtt = |member| Duration::from_millis(if member == near { 0 } else { 12 });
+        let proxies: Vec<_> = (0..2)
+            .map(|member| Proxy::with_rtt(group.members[member].port(), rtt(member)))
+            .collect();
+        let urls = proxies.iter().map(Proxy::url).chain([group.members[2].url()]);
+        let locks = LockManager::builder().redlock(urls).connect().await.unwrap();
+        works_again(&locks, "warm-up").await.release().await.unwrap();
+        (proxies, locks)
+    };
+    let replicas = [replica(0).await, replica(1).await];
+    group.members[2].kill();
+    for round in 0..20 {
+        let (one, other) = tokio::join!(sweep(&replicas[0].1, round), sweep(&replicas[1].1, round));
+        assert!(one.unwrap().or(other.unwrap()).is_some(), "both skipped round {round}");
+    }
+    let dead = format!("127.0.0.1:{}", group.members[2].port());
+    let warnings = traces.events(|event| event.is_warning() && event.fields.get("server") == dead);
+    assert_eq!(warnings.len(), 2);
+}
+
+#[tokio::test]
+async fn a_cluster_node_that_is_gone_or_hangs_costs_no_lease_on_the_others() {
+    let check = async |hangs: bool| {
+        let cluster = ClusterGroup::behind_proxies();
+        let locks = manager(&cluster.url(), "one").await;
+        let keys: Vec<_> = (0..90).map(|number| format!("job:{number}")).collect();
+        let acquire = |key| locks.lock(key).ttl(Duration::from_secs(4)).acquire();
+        let guards = join_all(keys.iter().map(acquire)).await.into_iter().map(Result::unwrap);
+        let guards: Vec<_> = guards.collect();
+        if hangs {
+            cluster.proxy(2).freeze();
+        } else {
+            cluster.proxy(2).refuse(true);
+            cluster.proxy(2).cut();
+        }
+        let on_third = cluster.node(2).keys();
+        let is_affected = |guard: &&lock_runtime::LockGuard| on_third.contains(&full(guard.lease().key().as_str()));
+        let (affected, healthy): (Vec<_>, Vec<_>) = guards.iter().partition(is_affected);
+        assert!(affected.len() > 10 && healthy.len() > 40);
+        within(
+            LATE,
+            "the losses",
+            join_all(affected.iter().map(|guard| guard.lease().lost())),
+        )
+        .await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(healthy.iter().all(|guard| guard.lease().is_held()), "hangs: {hangs}");
+    };
+    check(true).await;
+    check(false).await;
+}
+
+#[tokio::test]
+async fn a_call_for_two_keys_frees_the_one_while_the_node_of_the_other_hangs() {
+    let cluster = ClusterGroup::behind_proxies();
+    let locks = manager(&cluster.url(), "one").await;
+    let [live, dead] = [0, 2].map(|node| cluster.key_on(node, "lock:job").replacen("lock:", "", 1));
+    works(&locks, &dead).await;
+    cluster.proxy(2).freeze();
+    let _call = spawn(locks.lock_all([&live, &dead]).ttl(LONG).wait(LONG).acquire());
+    let is_held = || cluster.node(0).exists(&full(&live));
+    eventually("the call takes the key", LATE, async || is_held()).await;
+    eventually("the call frees it", Duration::from_secs(3), async || !is_held()).await;
+}
