@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use lock_tests::Proxy;
 
 use crate::servers::{Fault, Topology};
-use crate::{payments, postgres, soak};
+use crate::{partial, payments, postgres, soak};
 
 /// Break real servers under real processes; print what it cost, and fail if anything was lost for
 /// good.
@@ -30,6 +30,8 @@ pub(crate) struct Flags {
 pub(crate) enum Task {
     /// Break PostgreSQL and its clients, with and without tied transactions
     Postgres(postgres::Plan),
+    /// Break one node, link or row at a time, and check that the others are not harmed
+    Partial(partial::Plan),
     /// Store jobs, run them in worker processes that are killed, and judge what happened
     Soak(soak::flags::Plan),
     /// Compare what each step of the queue costs beside few and beside many jobs

@@ -6,7 +6,7 @@
 //! tokens. At the end there is a table; an update that was lost in spite of the fencing tokens, or
 //! a lock that is left over, makes the program fail.
 //!
-//! [`payments`], [`postgres`] and [`soak`] have the subcommands.
+//! [`partial`], [`payments`], [`postgres`] and [`soak`] have the subcommands.
 
 mod client;
 mod clients;
@@ -14,6 +14,7 @@ mod clock;
 mod flags;
 mod holds;
 mod nemesis;
+mod partial;
 mod payments;
 mod postgres;
 mod protocol;
@@ -35,6 +36,7 @@ fn main() -> ExitCode {
     let passed = match flags.task {
         None => run::run(&flags.plan),
         Some(Task::Postgres(plan)) => postgres::run(&plan).map(|()| true),
+        Some(Task::Partial(plan)) => partial::run(&plan).map(|()| true),
         Some(Task::Payments(plan)) => payments::run(&plan).map(|()| true),
         Some(Task::Soak(plan)) => soak::run::run(&plan),
         Some(Task::Scale(plan)) => soak::scale::run(&plan).map(|()| true),

@@ -1,7 +1,7 @@
 //! The servers of each topology, and what may happen to them.
 
 mod cluster;
-mod links;
+pub(crate) mod links;
 mod redlock;
 mod sentinel;
 mod single;

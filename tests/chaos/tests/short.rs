@@ -97,6 +97,14 @@ fn nothing_is_lost_with_a_distant_server() {
     run("--rtt 20ms --seed 2093 --seconds 9 --clients 3").shows_that_nothing_was_lost_in_spite_of(&["flush", "kill"]);
 }
 
+/// The other topologies have tests of their own for the same faults.
+#[test]
+fn rows_that_an_operator_blocks_cost_no_other_lease() {
+    let table = run("partial --topology postgres --seconds 1");
+    assert_eq!(table.number("leases lost on the broken part"), 30);
+    assert_eq!(table.number("leases lost on healthy parts (must be 0)"), 0);
+}
+
 /// The program fails if a tied transaction did harm, and also if no other one did.
 #[test]
 fn only_transactions_without_a_tie_do_harm_on_postgres() {

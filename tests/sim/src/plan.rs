@@ -1,5 +1,6 @@
 //! Makes the plan of a run from its seed: everything that is left to chance.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -38,6 +39,8 @@ pub struct Plan {
     pub beyond: bool,
     /// The faults, in the order of time.
     pub faults: Vec<Fault>,
+    /// The machines whose leases no fault concerns. They must lose none.
+    pub spared: Range<usize>,
     /// A bug that the servers put into the scripts. Only tests set one.
     pub patch: Option<Patch>,
 }
@@ -135,6 +138,7 @@ impl Plan {
             ahead: (0..servers).map(|_| rng.i64(-300_000..300_000)).collect(),
             beyond,
             faults: Vec::new(),
+            spared: 0..0,
             patch: None,
         };
         let count = rng.usize(0..=7);
@@ -151,6 +155,32 @@ impl Plan {
         plan.faults.sort_by_key(|fault| fault.at);
         plan.version = *pick(&mut rng, &VERSIONS);
         plan.sharing = *pick(&mut rng, &[0, 3, 9]);
+        plan
+    }
+
+    /// A plan in which only a part fails: the link of one machine to a single server, or a minority
+    /// of several servers. That minority fails from the start, so no lease depends on it.
+    #[must_use]
+    pub fn partial(seed: u64, servers: usize) -> Self {
+        let (mut plan, mut rng) = (Self::new(seed, servers), Rng::with_seed(seed));
+        (plan.beyond, plan.rates, plan.chaos) = (false, vec![0; servers], millis(5_000));
+        plan.ttls = vec![millis(1_000), millis(2_000)];
+        plan.spared = usize::from(servers == 1)..plan.machines;
+        let link_fault = |rng: &mut Rng, machine, server| {
+            pick(rng, &[Kind::Hold, Kind::Cut, Kind::CutTo, Kind::CutFrom])(machine, server)
+        };
+        plan.faults.clear();
+        if servers == 1 {
+            let (at, kind) = (millis(rng.u64(50..2_000)), link_fault(&mut rng, 0, 0));
+            let until = at + millis(3_000);
+            plan.faults.push(Fault { at, until, kind });
+        }
+        for (server, machine) in
+            (0..(servers - 1) / 2).flat_map(|server| (0..plan.machines).map(move |machine| (server, machine)))
+        {
+            let (at, until, kind) = (Duration::ZERO, plan.chaos, link_fault(&mut rng, machine, server));
+            plan.faults.push(Fault { at, until, kind });
+        }
         plan
     }
 

@@ -19,7 +19,7 @@ pub(super) fn strike(link: &Proxy, fault: Fault, length: Duration, random: &mut 
 }
 
 /// Breaks it; `false`: such a thing does not happen to a link.
-pub(super) fn begin(link: &Proxy, fault: Fault, random: &mut Rng) -> bool {
+pub(crate) fn begin(link: &Proxy, fault: Fault, random: &mut Rng) -> bool {
     match fault {
         Fault::Cut => {
             link.refuse(true);
@@ -35,7 +35,7 @@ pub(super) fn begin(link: &Proxy, fault: Fault, random: &mut Rng) -> bool {
 }
 
 /// Mends it again.
-pub(super) fn end(link: &Proxy, fault: Fault) {
+pub(crate) fn end(link: &Proxy, fault: Fault) {
     match fault {
         Fault::Cut => link.refuse(false),
         Fault::Freeze => link.thaw(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use lock_runtime::Lease;
+use lock_runtime::{Lease, LostReason};
 use tokio::task::AbortHandle;
 
 use super::Context;
@@ -29,6 +29,10 @@ impl<'a> Held<'a> {
         let watcher = tokio::spawn(async move {
             let reason = watched.lost().await;
             let now = told.clock.now();
+            let is_planned = matches!(reason, LostReason::MaxHold | LostReason::Shutdown);
+            if !is_planned && told.plan.spared.contains(&told.machine) {
+                told.violation(&format!("a lease on a healthy part was lost: {reason}"));
+            }
             told.observer().lost(id, reason, now);
         });
         Self {

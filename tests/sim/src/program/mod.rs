@@ -214,7 +214,7 @@ fn options(context: &Context, request: LockRequest, rng: &mut Rng) -> LockReques
         _ => request.wait(millis(rng.u64(10..1_200))),
     };
     request = match rng.u32(..6) {
-        0 => request.never_renew(),
+        0 if !context.plan.spared.contains(&context.machine) => request.never_renew(),
         1 => request.renew_every(ttl / 2),
         _ => request,
     };

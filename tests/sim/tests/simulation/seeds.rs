@@ -1,7 +1,9 @@
 //! Runs from seeds, and the promise that a seed gives the same one again.
 
 use lock_sim::batch::{Batch, Servers};
+use lock_sim::plan::Plan;
 use lock_sim::run;
+use lock_sim::run::run_plan;
 
 /// A seed takes most of a second without optimization. `cargo xtask ci --only seeds` optimizes, and
 /// runs more.
@@ -31,6 +33,31 @@ fn nothing_goes_wrong_in_any_run() {
     for reason in ["expired", "maxhold"] {
         assert!(summary.tally.lost.contains_key(reason), "{reason}: {summary}");
     }
+}
+
+#[test]
+fn no_lease_on_a_healthy_part_is_lost() {
+    for servers in [1, 5] {
+        let outcomes: Vec<_> = (0..SEEDS / 5)
+            .map(|seed| run_plan(&Plan::partial(seed, servers), false))
+            .collect();
+        for outcome in &outcomes {
+            assert!(outcome.violations.is_empty(), "{outcome:?}");
+        }
+        assert!(outcomes.iter().map(|outcome| outcome.tally.acquired).sum::<u64>() > SEEDS / 5);
+    }
+    // The check can fail: the machine that is cut off does lose leases.
+    let loses = |seed| {
+        let plan = Plan {
+            spared: 0..1,
+            ..Plan::partial(seed, 1)
+        };
+        run_plan(&plan, false)
+            .violations
+            .iter()
+            .any(|text| text.contains("healthy part"))
+    };
+    assert!((0..30).any(loses));
 }
 
 #[test]
