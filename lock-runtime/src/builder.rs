@@ -150,7 +150,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Gets the user and the password for each new connection by calling `credentials`, instead of
+    /// Gets the user and the password for new connections by calling `credentials`, instead of
     /// taking them from the URL. This is for passwords that change, such as the tokens of AWS IAM
     /// or Microsoft Entra ID.
     ///

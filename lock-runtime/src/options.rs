@@ -227,11 +227,11 @@ impl CallOptions {
     /// if the backend is unavailable.
     pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
         let one_at_a_time = "this option would let runs of a periodic job overlap";
-        let once_per_period = "`every` already prevents a second run in the same period";
+        let once_per_period = "a periodic job already runs once per tick";
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
             ("lock_all", keys.are_several(), "a periodic job must have a single key"),
-            ("wait", has_wait, "`every` always waits without a limit"),
+            ("wait", has_wait, "a periodic job always waits without a limit"),
             ("hold_at_least", self.hold_at_least.is_some(), once_per_period),
             ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
             ("reentrant", self.reentrant, one_at_a_time),

@@ -483,7 +483,8 @@ impl<'a> Call<'a> {
         if is_split && self.was_refused && timing.replied >= self.deadline {
             return Err(self.conflict(None));
         }
-        // A holder may have one of its votes on a server that is down, until its lease ends.
+        // A split can last for a whole lease, if one of the holder's votes is on a server that is
+        // down. So a call that waits for a holder does not count it as an outage.
         if is_split && self.options.wait.holder.is_some() {
             self.failing_since = None;
         }

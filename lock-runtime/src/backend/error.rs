@@ -97,7 +97,7 @@ pub(crate) enum BackendErrorKind {
     Releasing,
     /// The connection has too many acquires in flight. A retry adds to the load.
     Overloaded,
-    /// The Redlock servers' votes were split between several claims. A retry may succeed.
+    /// No claim has a majority of the Redlock servers that replied. A retry may succeed.
     Split,
     /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but
     /// may have to wait for the replicas again.

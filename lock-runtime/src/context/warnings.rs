@@ -18,6 +18,8 @@ pub(crate) enum Warning {
     ReleasedLate,
     CandidateRefused,
     RunFailed,
+    /// A kind of its own, so that a job that fails often cannot hide it.
+    LastRunFailed,
     SuccessNotRecorded,
     #[cfg(feature = "once")]
     NotCached,

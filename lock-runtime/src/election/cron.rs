@@ -32,11 +32,13 @@ impl LockRequest {
     /// The expression has five fields (minute, hour, day of the month, month, day of the week), or
     /// six with the second first. [croner](https://docs.rs/croner) describes the syntax. Times are
     /// in UTC, unless the text begins with `CRON_TZ=` and an IANA time zone. The time zone and the
-    /// clock of the replica do not matter.
+    /// clock of the replica do not matter. The rules of the zone come from the system's time zone
+    /// database, or from a bundled one if there is none; keep it the same on all replicas.
     ///
     /// - A job that the server does not know yet waits for its next planned time.
     /// - Otherwise the latest planned time runs at once, unless it has succeeded. Older ones are
-    ///   skipped.
+    ///   skipped. That also applies after a change of the expression: if you move a job from 6:00
+    ///   to 7:00 at 8:00, it runs again that day.
     /// - When daylight saving time ends, a time that occurs twice runs only the first time, so even
     ///   `*/5 * * * *` pauses for that hour. A time that does not occur runs right after the gap.
     ///

@@ -51,6 +51,9 @@ impl LockRequest {
     /// all replicas. An attempt counts from its start, so a crash uses one, too. Must be at least
     /// 1. Default: no limit; attempts go on until the next tick is due.
     ///
+    /// A shutdown or an outage just before the run can also use an attempt, so with 1, a tick may
+    /// not run at all.
+    ///
     /// The other methods return [`LockError::InvalidOption`] if this is set.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = Some(attempts);
@@ -139,6 +142,10 @@ impl Ticks {
         }
     }
 
+    const fn is_cron(&self) -> bool {
+        self.period_ms().is_none()
+    }
+
     /// Returns `None` for a cron job.
     const fn period_ms(&self) -> Option<u64> {
         match self {
@@ -180,7 +187,7 @@ where
                 let caught = AssertUnwindSafe(running).catch_unwind().await;
                 outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
             });
-            let _outcome_tells = run_while_held(&mut handle, OnLost::Abort, body).await;
+            let _ = run_while_held(&mut handle, OnLost::Abort, body).await;
         }
         match outcome.unwrap_or_else(|| Err("the lease was lost".to_owned())) {
             Ok(()) => schedule.record_success(attempt, handle).await,
@@ -286,7 +293,7 @@ impl Schedule {
     }
 
     /// Waits until an attempt is due, this replica holds the lock, and the server has counted the
-    /// attempt. Cancel safe.
+    /// attempt. Cancel safe, but the attempt may have been counted.
     async fn next_run(&mut self) -> Result<(LeaseHandle, Attempt), LockError> {
         // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
         // the loop would otherwise spin without yielding.
@@ -355,13 +362,13 @@ impl Schedule {
             return Ok(sleep_until(next_ms));
         }
         let (mut last, written_ms) = attempt.as_ref().and_then(Attempt::parse).unwrap_or_default();
-        if self.ticks.period_ms().is_none() && success.is_none() && attempt.is_none() {
+        if self.ticks.is_cron() && success.is_none() && attempt.is_none() {
             // From now on the server knows the job, even if no replica runs at its first tick.
             last.tick_ms = first_read_ms;
             self.write_attempt(last).await?;
         }
         let count = if last.tick_ms == tick_ms { last.count } else { 0 };
-        let is_before_job = last.count == 0 && tick_ms <= last.tick_ms && self.ticks.period_ms().is_none();
+        let is_before_job = last.count == 0 && tick_ms <= last.tick_ms && self.ticks.is_cron();
         if is_before_job || count >= self.max_attempts {
             return Ok(sleep_until(next_ms));
         }
@@ -445,9 +452,13 @@ impl Schedule {
     /// Logs a failed run, and makes its backoff count from now.
     async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
         let context = self.candidate.context();
-        if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
-            let Attempt { tick_ms, count, .. } = attempt;
-            telemetry::periodic_run_failed(&self.key, context.redact_keys, tick_ms, count, error, suppressed);
+        let (Attempt { tick_ms, count, .. }, key, redact) = (attempt, &self.key, context.redact_keys);
+        if count < self.max_attempts {
+            if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
+                telemetry::periodic_run_failed(key, redact, tick_ms, count, error, suppressed);
+            }
+        } else if let Some(suppressed) = context.warnings.admit(Warning::LastRunFailed) {
+            telemetry::last_periodic_run_failed(key, redact, tick_ms, count, error, suppressed);
         }
         attempt.number += 1;
         // If the write fails, the backoff counts from the start of the attempt, as after a crash.

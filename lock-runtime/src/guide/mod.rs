@@ -26,8 +26,8 @@
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //! | [`advisory_locks`] | coming from PostgreSQL's advisory locks: when to keep them, and how to port them |
 //!
-//! All code examples in the guide run as tests. Those that use sqlx, diesel-async or croner are
-//! tested in `examples/accounts`.
+//! All code examples in the guide run as tests. Those that use sqlx or diesel-async are tested in
+//! `examples/accounts`.
 
 // This import lets the guide's pages link to public items without a full path.
 use crate::*;

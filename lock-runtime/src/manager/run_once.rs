@@ -37,6 +37,8 @@ impl LockManager {
     /// last success and attempts, so that the job runs again in the current period. Returns true if
     /// something was removed.
     ///
+    /// A `cron` job counts as new afterwards, and may wait for its next planned time.
+    ///
     /// # Errors
     ///
     /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock.

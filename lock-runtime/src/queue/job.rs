@@ -202,8 +202,8 @@ impl Job {
     /// Returns the attribute's `attempts` option. After this many attempts, the job becomes a dead
     /// letter.
     ///
-    /// If an attempt ends because its worker was killed, the job is retried until it has had at
-    /// least three attempts, even if the option is lower.
+    /// The first crash of a worker uses no attempt. Crashes make the job a dead letter no earlier
+    /// than the third one, even if the option is lower.
     #[must_use]
     pub fn max_attempts(&self) -> u32 {
         self.record.max_attempts

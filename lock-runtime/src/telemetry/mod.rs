@@ -219,6 +219,17 @@ pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt
     warn!(key = %shown(key, redact), tick_ms, attempt, error, suppressed, "a run of a periodic job failed; it is retried until its `attempts` are used or the next tick is due");
 }
 
+pub(crate) fn last_periodic_run_failed(
+    key: &Key,
+    redact: bool,
+    tick_ms: u64,
+    attempt: u32,
+    error: &str,
+    suppressed: u64,
+) {
+    warn!(key = %shown(key, redact), tick_ms, attempt, error, suppressed, "a run of a periodic job failed; it has used all its `attempts`, so this tick is left out");
+}
+
 pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {
     warn!(key = %shown(key, redact), tick_ms, reason, suppressed, "could not record the success of a periodic job, so another replica may repeat the run; retrying");
 }

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use futures_util::future::try_join_all;
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
 use lock_tests::{Remote, Topology};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
 use crate::flags::{Distance, Length};
@@ -89,9 +89,11 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
         let asks_again = |(guard, _): (LockGuard, _)| {
             let request = replicas[0].lock(guard.lease().key()).wait(TTL);
             async move {
-                let _reason = guard.lease().lost().await;
+                // A lease survives a fault that spares new connections.
+                let is_lost = timeout(2 * TTL, guard.lease().lost()).await.is_ok();
                 drop(guard);
-                request.acquire().await.is_err()
+                drop(request.acquire().await);
+                is_lost
             }
         };
         let affected = futures_util::future::join_all(affected.into_iter().map(asks_again));
@@ -115,7 +117,10 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
             ("faults", 1),
             ("leases on healthy parts", kept.len()),
             ("leases lost on healthy parts (must be 0)", lost),
-            ("leases lost on the broken part", affected.len()),
+            (
+                "leases lost on the broken part",
+                affected.iter().filter(|is_lost| **is_lost).count(),
+            ),
             ("jobs that both replicas skipped (must be 0)", 0),
             ("jobs with an error (must be 0)", 0),
         ];

@@ -143,7 +143,7 @@ pub(crate) struct LeasedJob {
     /// because its lock may be free.
     pub(crate) early: Duration,
     pub(crate) age: Duration,
-    /// A worker has died while it had this job.
+    /// A lease of this job has expired, so the job may have killed a worker.
     pub(crate) is_suspect: bool,
 }
 

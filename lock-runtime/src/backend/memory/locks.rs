@@ -24,7 +24,7 @@ use crate::options::LockMode;
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
-    /// The last success of each periodic job.
+    /// The records of each periodic job.
     pub(super) schedules: Mutex<HashMap<(String, RecordKind), Record>>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,

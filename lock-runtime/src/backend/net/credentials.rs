@@ -13,23 +13,37 @@ use crate::backend::BoxFuture;
 use crate::mutex::Mutex;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an answer is reused, in addition to the time that it took. This protects the
-/// callback's service in an outage.
+/// How long an answer is reused. This protects the callback's service in an outage. Unless a server
+/// has refused the answer, the time that it took is added.
 pub(crate) const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A user and a password.
 pub(crate) type Login = (String, String);
 type Callback = dyn Fn() -> BoxFuture<'static, Result<Login, Box<dyn Error + Send + Sync>>> + Send + Sync;
-/// The outcome of a call, and until when it may be reused.
-type Answer = Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>;
+
+/// A call of the callback, which may still be running.
+struct Call {
+    started: Instant,
+    /// The answer, and when it arrived.
+    answer: Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>,
+    is_refused: bool,
+}
+
+impl Call {
+    fn has_expired(&self) -> bool {
+        self.answer.peek().is_some_and(|(login, arrived)| {
+            let took = (*arrived - self.started) * u32::from(login.is_ok() && !self.is_refused);
+            arrived.elapsed() >= ANSWER_LIFETIME + took
+        })
+    }
+}
 
 /// The callback passed to
 /// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
 #[derive(Clone)]
 pub(crate) struct Credentials {
     callback: Arc<Callback>,
-    /// The last call, which may still be running.
-    last: Arc<Mutex<Option<Answer>>>,
+    last: Arc<Mutex<Option<Call>>>,
 }
 
 /// Why the callback returned no credentials. The message contains no password, unless the callback
@@ -68,13 +82,20 @@ impl Credentials {
     pub(crate) async fn fetch(&self) -> Result<Login, CredentialsError> {
         let answer = {
             let mut last = self.last.lock();
-            last.take_if(|answer| answer.peek().is_some_and(|(_, until)| Instant::now() >= *until));
-            last.get_or_insert_with(|| self.call()).clone()
+            last.take_if(|call| call.has_expired());
+            last.get_or_insert_with(|| self.call()).answer.clone()
         };
         answer.await.0
     }
 
-    fn call(&self) -> Answer {
+    /// Records that a server has refused the last answer.
+    pub(crate) fn refused(&self) {
+        if let Some(call) = &mut *self.last.lock() {
+            call.is_refused |= call.answer.peek().is_some();
+        }
+    }
+
+    fn call(&self) -> Call {
         let (callback, started) = (Arc::clone(&self.callback), Instant::now());
         let answer = async move {
             // Run the callback in its own task, so that a panic ends only that task.
@@ -84,16 +105,15 @@ impl Credentials {
                 Ok(Err(_)) => Err(CredentialsError::Panicked),
                 Err(_) => Err(CredentialsError::Timeout),
             };
-            let took = if login.is_ok() {
-                started.elapsed()
-            } else {
-                Duration::ZERO
-            };
-            (login, Instant::now() + ANSWER_LIFETIME + took)
+            (login, Instant::now())
         };
         let answer = answer.boxed().shared();
         tokio::spawn(answer.clone());
-        answer
+        Call {
+            started,
+            answer,
+            is_refused: false,
+        }
     }
 }
 
@@ -131,6 +151,8 @@ mod tests {
         assert!(timeout(Duration::from_secs(3), credentials.fetch()).await.is_err());
         sleep(Duration::from_secs(40)).await;
         assert_eq!(credentials.fetch().now_or_never().unwrap().unwrap().1, "1");
+        credentials.refused();
+        assert_eq!(credentials.fetch().await.unwrap().1, "2");
         assert!(matches!(counting(31).fetch().await, Err(CredentialsError::Timeout)));
     }
 }

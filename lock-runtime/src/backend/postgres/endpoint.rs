@@ -169,8 +169,10 @@ impl Endpoint {
             let mut failure = classify(error);
             // A wrong user, password or database is a permanent error, unless there is a
             // credentials provider, which may return a newer password on the next attempt.
-            if wrong_part(&failure).is_some() && self.credentials.is_none() {
-                failure.kind = BackendErrorKind::Permanent;
+            match (wrong_part(&failure), &self.credentials) {
+                (Some(_), None) => failure.kind = BackendErrorKind::Permanent,
+                (Some(_), Some(credentials)) => credentials.refused(),
+                (None, _) => {}
             }
             (failure, began_tls)
         })

@@ -51,7 +51,7 @@ pub(super) enum Request<'a> {
         kind: &'a str,
         names: [&'a str; 1],
     },
-    ScheduleStatus {
+    ReadRecord {
         name: &'a str,
         kind: &'a str,
     },

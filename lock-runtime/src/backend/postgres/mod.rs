@@ -489,7 +489,7 @@ impl ScheduleStore for PostgresBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, (u64, Option<Record>)> {
         let reply = self.send(
-            Request::ScheduleStatus {
+            Request::ReadRecord {
                 name,
                 kind: kind.name(),
             },

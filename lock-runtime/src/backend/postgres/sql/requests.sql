@@ -285,7 +285,7 @@ BEGIN
     WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
     WHEN 'list' THEN reply := list(request, clock);
     WHEN 'result_remaining' THEN reply := result_remaining(request->>'key', clock);
-    WHEN 'schedule_status' THEN
+    WHEN 'read_record' THEN
       reply :=
         jsonb_build_array(epoch_us(clock) / 1000, get_memo(request->>'kind', request->>'name'));
     WHEN 'register' THEN reply := register(request);

@@ -246,7 +246,8 @@ impl Endpoint {
         let mut failure = classify(error);
         failure.applied = Applied::No;
         failure.reason = format!("cannot connect to {}: {}", self.address, failure.reason);
-        if self.credentials.is_some() && is_login_refused(&failure) {
+        if let Some(credentials) = self.credentials.as_ref().filter(|_| is_login_refused(&failure)) {
+            credentials.refused();
             // Retryable, because the `credentials` callback may return a valid login next time.
             failure.kind = BackendErrorKind::Transient;
             failure.reason += "; check the user and password that the `credentials` callback returns";

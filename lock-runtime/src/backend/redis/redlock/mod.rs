@@ -224,7 +224,9 @@ impl Backend for RedlockBackend {
 
     fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {
         let renewals = self.0.renew(claims, timeout);
-        renewals.unwrap_or_else(|failure| renewed_together(std::future::ready(vec![Err(failure)])))
+        renewals.unwrap_or_else(|failure| {
+            renewed_together(async move { claims.iter().map(|_| Err(failure.without_source())).collect() })
+        })
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, release: Release, ttl: Duration) -> BackendFuture<'a, Released> {

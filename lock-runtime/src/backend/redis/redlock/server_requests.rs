@@ -99,6 +99,7 @@ impl RedisBackend {
         let deadline = self.deadline(timeout)?;
         let connection = self.0.topology.connection("", &deadline).await?;
         let _permit = connection.admit(&deadline).await?;
+        // Not `Transient`, or `Health` would report the server as down.
         let released = || {
             BackendError::new(
                 BackendErrorKind::Releasing,

@@ -13,6 +13,8 @@ use super::restart_guard::RestartGuard;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendErrorKind, BackendResult, Claim, runtime_ended};
+use crate::background::clock::Clock;
+use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::key::Key;
 use crate::mutex::Mutex;
@@ -65,6 +67,8 @@ pub(super) struct Health {
     address: String,
     has_failed: AtomicBool,
     is_reported: AtomicBool,
+    /// For a server that comes and goes.
+    warnings: Mutex<LogThrottle>,
 }
 
 impl Health {
@@ -73,6 +77,7 @@ impl Health {
             address,
             has_failed: AtomicBool::new(false),
             is_reported: AtomicBool::new(false),
+            warnings: Mutex::default(),
         })
     }
 
@@ -93,7 +98,8 @@ impl Health {
     }
 
     pub(super) fn report_down(&self, reason: &str) {
-        if !self.is_reported.swap(true, Ordering::Relaxed) {
+        if !self.is_reported.load(Ordering::Relaxed) && self.warnings.lock().is_due(Clock::for_caller().now()) {
+            self.is_reported.store(true, Ordering::Relaxed);
             tracing::warn!(
                 server = self.address,
                 reason,
