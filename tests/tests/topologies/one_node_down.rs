@@ -39,6 +39,51 @@ async fn of_two_replicas_that_split_the_live_redlock_servers_one_runs_and_both_n
 }
 
 #[tokio::test]
+async fn a_lease_is_restored_on_the_redlock_server_that_replies_last() {
+    let group = RedlockGroup::behind_proxies(3);
+    group.proxy(1).set_rtt(Duration::from_millis(50));
+    let locks = manager(&group.url(), "one").await;
+    let _guard = locks
+        .lock("job")
+        .renew_every(Duration::from_millis(200))
+        .acquire()
+        .await
+        .unwrap();
+    let is_everywhere = async || group.with_key("lock:job").len() == 3;
+    eventually("all votes", LATE, is_everywhere).await;
+    group.members[1].cli(&["DEL", "lock:job"]);
+    eventually("the key is restored", LATE, is_everywhere).await;
+}
+
+#[tokio::test]
+async fn a_split_vote_does_not_wait_long_for_a_redlock_server_that_is_known_to_hang() {
+    let (group, traces) = (RedlockGroup::behind_proxies(3), Traces::of_process());
+    let locks = manager(&group.url(), "one").await;
+    works_again(&locks, "warm-up").await.release().await.unwrap();
+    group.proxy(2).freeze();
+    let hanging = format!("127.0.0.1:{}", group.proxy(2).port());
+    eventually("the warning", LATE, async || {
+        works(&locks, "warm-up").await;
+        !traces.events(|event| event.fields.get("server") == hanging).is_empty()
+    })
+    .await;
+    group.members[1].cli(&["SET", "lock:job", "a rival"]);
+    let before = group.proxy(0).requests_with("lock:job");
+    let error = locks
+        .lock("job")
+        .wait(Duration::from_secs(3))
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("no caller has the lock on a majority"),
+        "{error}"
+    );
+    // A vote and a release for each round. With a second for each, there would be four rounds.
+    assert!(group.proxy(0).requests_with("lock:job") - before > 8);
+}
+
+#[tokio::test]
 async fn a_cluster_node_that_is_gone_or_hangs_costs_no_lease_on_the_others() {
     let check = async |hangs: bool| {
         let cluster = ClusterGroup::behind_proxies();

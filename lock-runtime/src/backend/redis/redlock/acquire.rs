@@ -17,6 +17,7 @@ use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
+use crate::background::clock::BootInstant;
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 
@@ -89,7 +90,7 @@ impl QuorumServers {
             let (counters, health) = (Arc::clone(&counters), Arc::clone(&self.health[server]));
             let vote = request_vote(pending_claim, server, self.members[server].clone(), request, timeout);
             vote.inspect(move |vote| {
-                health.record(vote);
+                health.record_vote(vote);
                 let counter = match vote {
                     Ok(Vote::Counted { .. }) => proposal - 1,
                     Ok(Vote::Ahead { counter, .. }) => *counter,
@@ -115,10 +116,17 @@ impl QuorumServers {
                 Err(_) => count.add(Err(late_vote())),
             }
             replies += 1;
-            if replies == self.quorum() {
-                limit = Some(clock.now().plus(background.latency.at_least(vote_timeout)));
-            } else if replies == self.members.len() {
+            if replies == self.members.len() {
                 break count.final_result();
+            }
+            if replies >= self.quorum() {
+                // Rivals block each other while they wait, so hardly wait for a server that is
+                // down.
+                let down = self.health.iter().filter(|health| health.has_failed()).count();
+                let is_hopeless = replies + down >= self.members.len();
+                let wait = if is_hopeless { VOTE_TIMEOUT.0 } else { vote_timeout };
+                let end = clock.now().plus(background.latency.at_least(wait));
+                limit = Some(limit.map_or(end, |limit: BootInstant| limit.min(end)));
             }
             if let Some(result) = count.result() {
                 break result;

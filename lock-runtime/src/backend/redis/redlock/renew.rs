@@ -1,6 +1,5 @@
 //! Renews leases on a majority, and restores them on servers that lost them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,33 +33,42 @@ impl QuorumServers {
                 (server, replies)
             }
         });
-        let new = |index| (index, RenewalCount::new(self.members.len(), self.quorum()));
-        let undecided: BTreeMap<_, _> = (0..claims.len()).map(new).collect();
-        let decisions = stream::unfold((servers, undecided), move |(mut servers, mut undecided)| async move {
-            undecided.first_key_value()?;
-            let decided = match servers.next().await {
-                Some((server, replies)) => {
-                    for (index, reply) in replies {
-                        undecided.entry(index).and_modify(|count| count.add(server, reply));
-                    }
-                    let (decided, rest) = undecided.into_iter().partition(|(_, count)| count.result().is_some());
-                    undecided = rest;
-                    decided
-                }
-                None => std::mem::take(&mut undecided),
+        let mut counts: Vec<_> = claims
+            .iter()
+            .map(|_| RenewalCount::new(self.members.len(), self.quorum()))
+            .collect();
+        // Go on after the results are known, because the slowest server may have lost a key, too.
+        let replies = stream::unfold(servers, |mut servers| async { Some((servers.next().await?, servers)) });
+        let results = replies.map(Some).chain(stream::iter([None])).flat_map(move |replies| {
+            let mut results = Vec::new();
+            let Some((server, replies)) = replies else {
+                let undecided = counts
+                    .drain(..)
+                    .enumerate()
+                    .filter(|(_, count)| count.result().is_none());
+                results.extend(
+                    undecided.map(|(index, count)| (index, Err(no_majority(count.failures, "extended the lease")))),
+                );
+                return stream::iter(results);
             };
-            Some((stream::iter(decided), (servers, undecided)))
-        });
-        Ok(Box::pin(decisions.flatten().map(move |(index, count)| {
-            let ((claim, ttl), result) = (claims[index], count.result());
-            if result == Some(Renewed::Extended) {
-                self.restore_lost(claim, ttl, &count.missing_on);
+            for (index, reply) in replies {
+                let (count, (claim, ttl)) = (&mut counts[index], claims[index]);
+                let was_decided = count.result().is_some();
+                count.add(server, reply);
+                results.extend(
+                    count
+                        .result()
+                        .filter(|_| !was_decided)
+                        .map(|result| (index, Ok(result))),
+                );
+                if count.result() == Some(Renewed::Extended) && !count.missing_on.is_empty() {
+                    self.restore_lost(claim, ttl, &count.missing_on);
+                    count.missing_on.clear();
+                }
             }
-            (
-                index,
-                result.ok_or_else(|| no_majority(count.failures, "extended the lease")),
-            )
-        })))
+            stream::iter(results)
+        });
+        Ok(Box::pin(results))
     }
 
     /// Acquires the lock again on `members`, the servers whose renewal reply said that it is

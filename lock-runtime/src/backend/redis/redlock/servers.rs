@@ -81,19 +81,27 @@ impl Health {
         })
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
     /// Records how a request has ended. One failure is normal, because servers and proxies close
     /// idle connections.
     pub(super) fn record<T>(&self, reply: &BackendResult<T>) {
         let Err(failure) = reply else {
-            self.has_failed.store(false, Ordering::Relaxed);
-            if self.is_reported.swap(false, Ordering::Relaxed) {
-                tracing::info!(server = self.address, "a Redlock server is available again");
-            }
-            return;
+            return self.has_failed.store(false, Ordering::Relaxed);
         };
         let is_down = matches!(failure.kind, BackendErrorKind::Transient | BackendErrorKind::Permanent);
         if is_down && self.has_failed.swap(true, Ordering::Relaxed) {
             self.report_down(&failure.reason);
+        }
+    }
+
+    /// Only a vote shows that the server is back: one that is out of memory still renews.
+    pub(super) fn record_vote<T>(&self, vote: &BackendResult<T>) {
+        self.record(vote);
+        if vote.is_ok() && self.is_reported.swap(false, Ordering::Relaxed) {
+            tracing::info!(server = self.address, "a Redlock server is available again");
         }
     }
 
