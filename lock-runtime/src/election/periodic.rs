@@ -51,7 +51,7 @@ impl LockRequest {
     /// all replicas. An attempt counts from its start, so a crash uses one, too. Must be at least
     /// 1. Default: no limit; attempts go on until the next tick is due.
     ///
-    /// A shutdown or an outage just before the run can also use an attempt, so with 1, a tick may
+    /// An outage just before the run can also use an attempt, so with 1, a tick may
     /// not run at all.
     ///
     /// The other methods return [`LockError::InvalidOption`] if this is set.
@@ -178,9 +178,13 @@ where
         let mut handle = Some(handle);
         // Store the job's result outside `body`. `run_while_held` discards the body's output if the
         // lease has just expired, but a successful run must still be recorded.
-        let mut outcome = None;
+        let (mut counted, mut outcome) = (None, None);
         {
             let body = pin!(async {
+                // The run begins here, so a shutdown that comes now does not waste the attempt.
+                if counted.insert(schedule.write_attempt(attempt).await).is_err() {
+                    return;
+                }
                 let time = UNIX_EPOCH + Duration::from_millis(attempt.tick_ms);
                 // `{error:#}` makes anyhow and eyre include the error's causes.
                 let running = async { job(time).await.map_err(|error| format!("{error:#}")) };
@@ -189,9 +193,15 @@ where
             });
             let _ = run_while_held(&mut handle, OnLost::Abort, body).await;
         }
-        match outcome.unwrap_or_else(|| Err("the lease was lost".to_owned())) {
-            Ok(()) => schedule.record_success(attempt, handle).await,
-            Err(error) => schedule.record_failure(attempt, handle, &error).await,
+        match (counted, outcome.unwrap_or_else(|| Err("the lease was lost".to_owned()))) {
+            (Some(Ok(())), Ok(())) => schedule.record_success(attempt, handle).await,
+            (Some(Ok(())), Err(error)) => schedule.record_failure(attempt, handle, &error).await,
+            (Some(Err(LockError::Unavailable { reason, .. })), _) => {
+                drop(run::end(handle, Ok(())).await);
+                until_shutdown(&context, schedule.candidate.back_off(&reason)).await;
+            }
+            (Some(Err(error)), _) => return Err(error),
+            (None, _) => drop(run::end(handle, Ok(())).await),
         }
     }
 }
@@ -292,8 +302,7 @@ impl Schedule {
         (self.period / 20).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)
     }
 
-    /// Waits until an attempt is due, this replica holds the lock, and the server has counted the
-    /// attempt. Cancel safe, but the attempt may have been counted.
+    /// Waits until an attempt is due and this replica holds the lock. Cancel safe.
     async fn next_run(&mut self) -> Result<(LeaseHandle, Attempt), LockError> {
         // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
         // the loop would otherwise spin without yielding.
@@ -332,15 +341,13 @@ impl Schedule {
         self.polling_since = None;
         // Check the schedule again under the lock, because the previous holder may have just
         // completed this tick.
-        let started = match self.read().await {
-            Ok(Next::Run(attempt)) => self.write_attempt(attempt).await.map(|()| Ok(attempt)),
+        let not_run = match self.read().await {
+            Ok(Next::Run(attempt)) => return Ok(Ok((handle, attempt))),
             Ok(Next::Sleep(delay)) => Ok(Err(delay)),
             Err(error) => Err(error),
         };
-        if !matches!(started, Ok(Ok(_))) {
-            drop(handle.release());
-        }
-        Ok(started?.map(|attempt| (handle, attempt)))
+        drop(handle.release());
+        not_run
     }
 
     /// Asks the server whether an attempt is due.
@@ -369,7 +376,9 @@ impl Schedule {
         }
         let count = if last.tick_ms == tick_ms { last.count } else { 0 };
         let is_before_job = last.count == 0 && tick_ms <= last.tick_ms && self.ticks.is_cron();
-        if is_before_job || count >= self.max_attempts {
+        // During a deploy, other replicas may have another schedule.
+        let is_outdated = last.count > 0 && tick_ms < last.tick_ms;
+        if is_before_job || is_outdated || count >= self.max_attempts {
             return Ok(sleep_until(next_ms));
         }
         let retry_ms = written_ms + millis(last.backoff());

@@ -241,6 +241,20 @@ async fn each_tick_has_its_own_attempts() {
     assert_eq!(attempts[1..5], [3; 4]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn replicas_with_different_periods_do_not_reset_each_others_attempts() {
+    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let replica = |period| {
+        locks.lock("sweep").attempts(2).every(period, async |_| {
+            runs.add();
+            Err("no space left")
+        })
+    };
+    let replicas = async { tokio::join!(replica(LONG), replica(LONG / 4)) };
+    assert!(timeout(MINUTE, replicas).await.is_err());
+    assert!((2..=4).contains(&runs.get()), "{}", runs.get());
+}
+
 /// Runs a replica of a cron job for `time`. Returns the ticks of its runs, in minutes since 1970.
 async fn hourly(locks: &LockManager, time: Duration, run_time: Duration) -> Vec<u64> {
     let ticks = Mutex::new(Vec::new());

@@ -149,3 +149,24 @@ async fn the_warnings_of_an_outage_do_not_grow_with_the_schedules_and_leases() {
     assert!(!warnings("lease lost").is_empty());
     assert!(warnings("").len() < 15, "{}", warnings("").len());
 }
+
+#[tokio::test]
+async fn a_shutdown_does_not_waste_an_attempt_that_is_being_counted() {
+    let (_server, proxy, locks) = behind_proxy().await;
+    // The first two requests for this record read it, before and under the lock.
+    proxy.freeze_after_the(3, ":attempt:");
+    let mut runs = 0;
+    let job = locks
+        .lock("sweep")
+        .attempts(1)
+        .every(Duration::from_secs(1_000_000_000), |_| {
+            runs += 1;
+            async { Ok::<_, Infallible>(()) }
+        });
+    let (ended, ()) = tokio::join!(job, async {
+        eventually("the write", LATE, async || proxy.is_frozen()).await;
+        tokio::join!(biased; locks.shutdown(LATE), async { proxy.thaw() });
+    });
+    ended.unwrap();
+    assert_eq!(runs, 1);
+}
