@@ -1,10 +1,12 @@
 //! What operators do beside running services: open transactions, failovers, and short-lived roles.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, distributed_lock};
 use lock_test_postgres::PostgresServer;
 use lock_tests::{Fixture, Proxy, eventually, spawn, within};
+use tokio::sync::Semaphore;
 
 use crate::support::{LONG, SECOND, SOON, assert_says, connect, hold, is_taken, session, sql, until_waiting};
 
@@ -39,17 +41,26 @@ async fn assert_nothing_waits(fixture: &Fixture) {
 
 #[tokio::test]
 async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key() {
-    for tables in [&["holder"][..], &["holder", "waiter"]] {
+    for statements in [
+        "DELETE FROM holder",
+        "DELETE FROM holder; DELETE FROM waiter",
+        "SELECT FROM waiter FOR KEY SHARE",
+        // The row's `xmax` is then the id of a multixact, which here is that of an old transaction.
+        &format!(
+            "SELECT FROM holder FOR UPDATE; SAVEPOINT later; {}",
+            "ROLLBACK TO later; DELETE FROM holder;".repeat(9)
+        ),
+    ] {
         let fixture = Fixture::postgres().await;
         let locks = fixture.manager();
         let guard = hold(locks, "job").await;
         let waiter = spawn(locks.lock("job").wait(LONG).acquire());
         until_waiting(locks, "job", 1).await;
-        let deletes: String = tables
-            .iter()
-            .map(|table| format!("DELETE FROM distributed_lock.{table};"))
-            .collect();
-        let operator = session(fixture.url(), &format!("BEGIN; {deletes}")).await;
+        let operator = session(
+            fixture.url(),
+            &format!("BEGIN; SET search_path = distributed_lock; {statements}"),
+        )
+        .await;
         let (release, forced, ()) = tokio::join!(
             guard.release(),
             locks.force_release("job"),
@@ -84,6 +95,57 @@ async fn a_job_that_an_open_transaction_has_deleted_delays_no_other_job() {
     assert_says(&cancelled.unwrap_err(), "an open transaction");
     operator.batch_execute("ROLLBACK").await.unwrap();
     until_done(locks, first).await;
+}
+
+#[tokio::test]
+async fn an_expired_result_that_an_open_transaction_has_deleted_delays_no_other_key() {
+    let fixture = Fixture::postgres().await;
+    let pay = || {
+        fixture
+            .manager()
+            .lock("payment")
+            .run_once(LONG, async { Ok::<_, ()>(7) })
+    };
+    pay().await.unwrap().unwrap();
+    sql(&fixture, "UPDATE distributed_lock.memo SET until = now()");
+    let operator = session(fixture.url(), "BEGIN; DELETE FROM distributed_lock.memo").await;
+    let (paid, ()) = tokio::join!(pay(), async {
+        assert_nothing_waits(&fixture).await;
+        operator.batch_execute("COMMIT").await.unwrap();
+    });
+    assert_eq!(paid.unwrap(), Ok(7));
+    assert!(fixture.manager().forget("payment").await.unwrap());
+}
+
+#[distributed_lock(key = "export", on_conflict = "queue", delay = "10ms", manager = locks)]
+async fn export(#[state] locks: &LockManager, #[state] gate: &Arc<Semaphore>) -> Result<Outcome<()>, LockError> {
+    gate.acquire().await.unwrap().forget();
+    Ok(Outcome::Done(()))
+}
+
+#[tokio::test]
+async fn the_lease_of_a_running_job_outlasts_a_lock_on_its_row() {
+    let fixture = Fixture::postgres().await;
+    let (locks, gate) = (fixture.manager(), Arc::new(Semaphore::new(0)));
+    let guard = hold(locks, "export").await;
+    let ticket = export(locks, &gate).await.unwrap().ticket().unwrap();
+    guard.release().await.unwrap();
+    let worker = locks
+        .worker()
+        .job_ttl(3 * SECOND)
+        .state(locks.clone())
+        .state(Arc::clone(&gate));
+    let _worker = spawn(worker.run_until(std::future::pending::<()>()));
+    let job = |column| sql(&fixture, &format!("SELECT {column} FROM distributed_lock.job"));
+    eventually("the start", SOON, async || job("is_started") == "t").await;
+    let operator = session(fixture.url(), "BEGIN; SELECT FROM distributed_lock.job FOR UPDATE").await;
+    eventually("the row is out of date", SOON, async || job("state_at < now()") == "t").await;
+    // This is what the next poll of any worker does.
+    let poll = "ROLLBACK; SET search_path = distributed_lock; SELECT expire_jobs('{}', 'lock:', now())";
+    operator.batch_execute(poll).await.unwrap();
+    assert_eq!(job("state, stalls"), "running|0");
+    gate.add_permits(1);
+    until_done(locks, ticket).await;
 }
 
 #[tokio::test]
@@ -135,20 +197,20 @@ async fn one_sweep_deletes_all_old_horizons() {
 }
 
 #[tokio::test]
-async fn the_schema_belongs_to_the_group_of_a_short_lived_role() {
+async fn one_short_lived_role_creates_the_schema_and_the_next_one_takes_over() {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE monday LOGIN IN ROLE shop; CREATE ROLE tuesday LOGIN IN ROLE shop");
-    for role in ["monday", "tuesday"] {
-        let builder = LockManager::builder().url(server.url());
-        let locks = builder
-            .credentials(move || async move { Ok((role, "")) })
-            .connect()
-            .await
-            .unwrap();
-        hold(&locks, "job").await.release().await.unwrap();
-        // This fails if the role owns anything.
-        server.sql(&format!("DROP ROLE {role}"));
-    }
+    server.sql("GRANT CREATE ON DATABASE shop TO monday");
+    let role = Arc::new(Mutex::new("monday"));
+    let current = Arc::clone(&role);
+    let credentials = move || std::future::ready(Ok((*current.lock().unwrap(), "")));
+    let builder = LockManager::builder().url(server.url());
+    let locks = builder.credentials(credentials).connect().await.unwrap();
+    hold(&locks, "job").await.release().await.unwrap();
+    *role.lock().unwrap() = "tuesday";
+    // This fails if the role owns anything. Its connections stay open, without a permission.
+    server.sql("REVOKE ALL ON DATABASE shop FROM monday; DROP ROLE monday");
+    hold(&locks, "job").await.release().await.unwrap();
 }
 
 #[tokio::test]

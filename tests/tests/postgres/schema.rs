@@ -52,7 +52,7 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
     each_way(async |fixture| {
         sql(
             &fixture,
-            "UPDATE distributed_lock.version SET version = 9; ALTER TABLE distributed_lock.holder ADD note text",
+            "UPDATE distributed_lock.version SET version = 99; ALTER TABLE distributed_lock.holder ADD note text",
         );
         assert!(!is_taken(&connect(fixture.url()).await, "a").await);
         session(fixture.url(), "")
@@ -63,9 +63,9 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
         assert_eq!(
             sql(
                 &fixture,
-                "UPDATE distributed_lock.version SET oldest_client = 9 RETURNING version"
+                "UPDATE distributed_lock.version SET oldest_client = 99 RETURNING version"
             ),
-            "9"
+            "99"
         );
         assert_says(
             &LockManager::connect(fixture.url()).await.unwrap_err(),

@@ -22,7 +22,7 @@ use super::error::{classify, no_reply, unreadable_reply};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
-use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -198,7 +198,13 @@ impl Connection {
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
             return Err(BackendError::unknown(reason));
         }
-        let row = row.map_err(classify)?;
+        let row = row.map_err(classify).map_err(|mut failure| {
+            // A short-lived role loses its permissions. The next connection gets a new one.
+            if self.endpoint.credentials.is_some() {
+                failure.kind = BackendErrorKind::Transient;
+            }
+            failure
+        })?;
         // The first element holds the replies. The rest are copies of the notifications that the
         // batch sent. Deliver the copies only if no `LISTEN` connection receives the originals.
         let parts = serde_json::from_str::<Vec<Value>>(row.try_get(0).map_err(classify)?);

@@ -42,7 +42,7 @@ pub(super) struct Endpoint {
     pub(super) connect_timeout: Option<Duration>,
     pub(super) encryption: Encryption,
     config: Config,
-    credentials: Option<Credentials>,
+    pub(super) credentials: Option<Credentials>,
     /// The `.pgpass` file, used only if no password was given.
     password_file: Option<PasswordFile>,
     has_warned_of_plaintext: Arc<AtomicBool>,

@@ -37,7 +37,8 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     }
 }
 
-/// Switches to the group role through which this role may create the schema. A login role may be
+/// Switches to the role that should own the schema: the owner of the database or the schema if this
+/// role belongs to it, or else one of its groups that may create it. A login role may be
 /// short-lived, and what it owns would be closed to the next one.
 const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), true) FROM (
     SELECT grantee FROM aclexplode(coalesce(
@@ -46,7 +47,8 @@ const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), 
         (SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datname = current_database())))
     WHERE privilege_type = 'CREATE' AND grantee <> 0 AND current_setting('is_superuser') = 'off'
         AND pg_has_role(grantee, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)
-    ORDER BY pg_get_userbyid(grantee) <> current_user, grantee LIMIT 1) owner";
+        AND pg_has_role(grantee, 'USAGE')
+    ORDER BY grantee <> grantor, pg_get_userbyid(grantee) = current_user, grantee LIMIT 1) owner";
 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     // No BEGIN is needed, because statements sent in one message run in one transaction.

@@ -136,6 +136,15 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
+-- Returns false while a job's row is locked from outside, and for as long as its worker has
+-- extended the job lease in the meantime.
+CREATE OR REPLACE FUNCTION distributed_lock.may_expire(job_id uuid, lease_token uuid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN get_memo('job extended', lease_token::text) IS NULL
+    AND NOT is_blocked(jsonb_build_object('id', job_id));
+END $$;
+
 -- Ends expired job leases. Marks a job as dead if it has no attempts left, or has been unsupported
 -- for too long. Returns the ids of the dead jobs.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
@@ -150,7 +159,7 @@ DECLARE
 BEGIN
   FOR j IN
     SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock
-      AND NOT is_blocked(jsonb_build_object('id', id))
+      AND may_expire(id, token)
     ORDER BY state_at LIMIT 32
   LOOP
     j.error :=
@@ -259,11 +268,12 @@ BEGIN
   RETURN jsonb_build_object('leased', leased, 'upcoming', upcoming, 'dead', dead,
     'unsupported', unsupported,
     'next_ms', to_ms(least(
-      (SELECT clock FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 1),
+      (SELECT clock FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
+        ORDER BY position LIMIT 1),
       (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL
-        ORDER BY ready_at LIMIT 1),
+        AND is_free(tableoid, ctid, xmax) ORDER BY ready_at LIMIT 1),
       (SELECT state_at FROM job WHERE namespace = queue AND state = 'running'
-        ORDER BY state_at LIMIT 1)) - clock + '999 us'));
+        AND (state_at > clock OR may_expire(id, token)) ORDER BY state_at LIMIT 1)) - clock + '999 us'));
 END $$;
 
 -- Stores the result of a leased job. Returns 'settled', 'exhausted' or 'not leased'.
@@ -443,9 +453,12 @@ BEGIN
       UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint),
         is_started = is_started OR request ? 'starts'
         WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
-      -- The lease of a locked row does not expire, but its body must not start.
-      extended := extended || (FOUND
-        OR (NOT request ? 'starts' AND EXISTS (SELECT FROM job WHERE token = lease_token)));
+      -- If the row is locked, note the extension beside it. The body must not start then.
+      IF NOT FOUND AND NOT request ? 'starts' THEN
+        PERFORM set_memo('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
+        FROM job WHERE token = lease_token;
+      END IF;
+      extended := extended || FOUND;
     END LOOP;
     RETURN to_jsonb(extended);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, j, clock));

@@ -166,27 +166,36 @@ CREATE OR REPLACE FUNCTION distributed_lock.is_locked(relation oid, place tid, l
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   next_id bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
-  -- `xmax` has only the low 32 bits of the id.
-  behind bigint := (next_id - locker::text::bigint) & 4294967295;
+  ids xid[] := ARRAY[locker];
   is_skipped boolean;
 BEGIN
-  -- `xmax` stays after its transaction has ended. Find that out without a lock, which is a write.
-  IF (CASE WHEN behind BETWEEN 1 AND least(next_id - 3, 2147483647)
-    THEN pg_xact_status((next_id - behind)::text::xid8) IS DISTINCT FROM 'in progress' END)
-    OR locker = pg_current_xact_id_if_assigned()::xid
+  -- The same number may also stand for several transactions.
+  IF mxid_age(locker) BETWEEN 1 AND (SELECT mxid_age(relminmxid) FROM pg_class WHERE oid = relation)
   THEN
+    ids := ids || ARRAY(SELECT xid FROM pg_get_multixact_members(locker));
+  END IF;
+  -- `xmax` stays after its transaction has ended. Find that out without a lock, which is a write.
+  -- It has only the low 32 bits of the id.
+  ids := ARRAY(SELECT id FROM unnest(ids) id,
+      LATERAL (SELECT (next_id - id::text::bigint) & 4294967295 AS behind) distance
+    WHERE id IS DISTINCT FROM pg_current_xact_id_if_assigned()::xid
+      AND CASE WHEN behind BETWEEN 1 AND 2147483647 THEN
+        pg_xact_status(greatest(next_id - behind, 2)::text::xid8) = 'in progress' ELSE true END);
+  IF ids = '{}' THEN
     RETURN false;
   END IF;
   -- Look for a tie before locking the row beside it, which would hide its id from `open_tie`.
   PERFORM pg_stat_clear_snapshot();
-  IF EXISTS (SELECT FROM pg_stat_activity WHERE backend_xid = locker
-    AND (starts_with(query, 'CALL distributed_lock.')
-      OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = 1819239277)))
+  IF ids <@ ARRAY(SELECT backend_xid FROM pg_stat_activity
+    WHERE starts_with(query, 'CALL distributed_lock.')
+      OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = 1819239277))
   THEN
     RETURN false;
   END IF;
-  EXECUTE format('SELECT NOT EXISTS (SELECT FROM %1$s WHERE ctid = $1 FOR NO KEY UPDATE SKIP LOCKED)
-    FROM %1$s WHERE ctid = $1', relation::regclass) INTO is_skipped USING place;
+  EXECUTE format('SELECT NOT EXISTS (SELECT FROM %1$s WHERE ctid = $1 FOR %2$s SKIP LOCKED)
+    FROM %1$s WHERE ctid = $1', relation::regclass,
+    CASE WHEN relation = 'holder'::regclass THEN 'NO KEY UPDATE' ELSE 'UPDATE' END)
+  INTO is_skipped USING place;
   RETURN is_skipped IS TRUE;
 END $$;
 
@@ -201,6 +210,14 @@ AS $$ SELECT CASE WHEN locker = 0 THEN true
 CREATE OR REPLACE FUNCTION distributed_lock.is_blocked(request jsonb)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
+  -- Most changes of jobs also change the count of their namespace.
+  IF request->'names'->>0 = 'jobs ' || (request->>'namespace') AND request->>'do' <> 'extend' THEN
+    IF EXISTS (SELECT FROM namespace
+      WHERE name = request->>'namespace' AND NOT is_free(tableoid, ctid, xmax))
+    THEN
+      RETURN true;
+    END IF;
+  END IF;
   IF request ? 'id' THEN
     -- The end of a job changes the next one in its group.
     RETURN EXISTS (SELECT FROM (
@@ -222,8 +239,8 @@ BEGIN
     WHERE is_of(name, number, lock_name, horizon_of(lock_name))
     UNION ALL
     SELECT tableoid, ctid, xmax FROM memo
-    WHERE request ? 'kind' AND kind = request->>'kind' AND key = lock_name
-      AND until > clock_timestamp()
+    WHERE request ?| '{kind,result}' AND kind = coalesce(request->>'kind', 'result')
+      AND key = lock_name AND (until > clock_timestamp() OR request->>'do' <> 'forget')
     OFFSET 0) claims WHERE NOT is_free(claims.tableoid, claims.ctid, claims.xmax));
 END $$;
 
