@@ -66,7 +66,7 @@ async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key(
             locks.force_release("job"),
             assert_nothing_waits(&fixture)
         );
-        assert_says(&release.unwrap_err(), "an open transaction");
+        assert_eq!(release.is_err(), statements.contains("holder"), "{release:?}");
         assert_says(&forced.unwrap_err(), "an open transaction");
         operator.batch_execute("ROLLBACK").await.unwrap();
         drop(within(SOON, "the waiter", waiter).await.unwrap().unwrap());

@@ -330,6 +330,9 @@ BEGIN
     END IF;
   END LOOP;
   IF used IS NOT NULL THEN
+    IF is_blocked(request) THEN
+      RETURN '{"is_blocked": true}';
+    END IF;
     -- Reuse the claim's arrival time from a wait queue that it is already in. With the same time in
     -- every queue, all queues put claims in the same order. Otherwise two multi-lock claims could
     -- each be first in a different queue, and wait for each other.
@@ -465,7 +468,7 @@ DECLARE
   keep_ms bigint := request->'keep_ms';
   successor jsonb := request->'successor';
 BEGIN
-  IF successor IS NOT NULL THEN
+  IF successor IS NOT NULL AND NOT is_blocked(request) THEN
     PERFORM wait(successor, lock_name, clock - from_ms((successor->'waited_ms')::bigint),
       clock + from_ms((successor->'position_ms')::bigint));
   END IF;
@@ -476,6 +479,9 @@ BEGIN
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
+    IF is_blocked(request) THEN
+      RETURN '{"is_blocked": true}';
+    END IF;
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true, ttl_ms = keep_ms
     WHERE name = lock_name AND token = own AND until > clock;
     -- Delete the row if the UPDATE has just made it expire. This is needed if the DELETE above
@@ -487,7 +493,8 @@ BEGIN
     IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job
       WHERE job_group = group_name(request->>'namespace', lock_name))
     THEN
-      PERFORM announce_release(lock_name, request->>'namespace', clock);
+      PERFORM announce_release(lock_name, request->>'namespace', clock)
+      WHERE NOT is_blocked(request);
     END IF;
     RETURN '"done"';
   END IF;

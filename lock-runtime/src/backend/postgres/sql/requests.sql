@@ -206,18 +206,11 @@ AS $$ SELECT CASE WHEN locker = 0 THEN true
   ELSE NOT distributed_lock.is_locked(relation, place, locker) END $$;
 
 -- Returns true if the request could have to wait for a locked row. All requests of the manager
--- would wait behind it, so it fails instead.
+-- would wait behind it, so it fails instead. `acquire` and `release` ask only if the lock is in
+-- use by others, because this takes as long as they do.
 CREATE OR REPLACE FUNCTION distributed_lock.is_blocked(request jsonb)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  -- Most changes of jobs also change the count of their namespace.
-  IF request->'names'->>0 = 'jobs ' || (request->>'namespace') AND request->>'do' <> 'extend' THEN
-    IF EXISTS (SELECT FROM namespace
-      WHERE name = request->>'namespace' AND NOT is_free(tableoid, ctid, xmax))
-    THEN
-      RETURN true;
-    END IF;
-  END IF;
   IF request ? 'id' THEN
     -- The end of a job changes the next one in its group.
     RETURN EXISTS (SELECT FROM (
@@ -257,6 +250,7 @@ DECLARE
   replies jsonb[] := '{}';
   clock timestamptz;
   must_flush boolean := false;
+  is_queue_blocked boolean := false;
   ignored text;
 BEGIN
   -- After a failover, the former primary may stay up. A client that only reads must leave it, too.
@@ -280,10 +274,18 @@ BEGIN
     replies := apply_simple(requests, clock_timestamp());
     must_flush := to_jsonb(replies) @? '$[*].fence';
   END IF;
+  -- Most changes of jobs also change the count of their namespace. They have batches of their own.
+  IF requests->0->'names'->>0 = 'jobs ' || (requests->0->>'namespace') THEN
+    is_queue_blocked := EXISTS (SELECT FROM namespace
+      WHERE name = requests->0->>'namespace' AND NOT is_free(tableoid, ctid, xmax));
+  END IF;
   FOR i IN 1 .. jsonb_array_length(requests) LOOP
     CONTINUE WHEN replies[i] IS NOT NULL;
     request := requests->(i - 1);
-    IF request ? 'names' AND request->>'do' <> 'inspect' AND is_blocked(request) THEN
+    IF (is_queue_blocked AND request->>'do' <> 'extend') OR (request ? 'names'
+      AND request->>'do' NOT IN ('acquire', 'release', 'inspect', 'lease', 'extend')
+      AND is_blocked(request))
+    THEN
       replies[i] := '{"is_blocked": true}';
       CONTINUE;
     END IF;
