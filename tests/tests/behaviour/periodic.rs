@@ -256,10 +256,9 @@ async fn replicas_with_different_periods_do_not_reset_each_others_attempts() {
 }
 
 /// Runs a replica of a cron job for `time`. Returns the ticks of its runs, in minutes since 1970.
-async fn hourly(locks: &LockManager, time: Duration, run_time: Duration) -> Vec<u64> {
+async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
     let ticks = Mutex::new(Vec::new());
     let job = locks.lock("report").cron("0 * * * *", async |tick| {
-        sleep(run_time).await;
         ticks
             .lock()
             .unwrap()
@@ -280,22 +279,29 @@ async fn a_new_cron_job_waits_for_its_time_and_a_known_one_makes_up_for_the_late
         sleep(MINUTE).await;
     }
 
-    assert!(hourly(&locks, MINUTE * 30, ms(1)).await.is_empty());
+    assert!(hourly(&locks, MINUTE * 30).await.is_empty());
     sleep(MINUTE * 180).await;
-    let made_up = hourly(&locks, MINUTE, ms(1)).await;
+    let made_up = hourly(&locks, MINUTE).await;
     assert_eq!((made_up.len(), made_up[0] % 60), (1, 0));
-    assert_eq!(
-        hourly(&locks, MINUTE * 120, ms(1)).await,
-        [made_up[0] + 60, made_up[0] + 120]
-    );
+    assert_eq!(hourly(&locks, MINUTE * 120).await, [made_up[0] + 60, made_up[0] + 120]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn runs_of_a_cron_job_that_take_longer_than_its_interval_do_not_overlap() {
-    let locks = LockManager::in_memory();
-    let replica = || hourly(&locks, MINUTE * 60 * 11, MINUTE * 150);
-    let (one, other) = tokio::join!(replica(), replica());
-    assert!((3..=4).contains(&(one.len() + other.len())), "{one:?} {other:?}");
+    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let replica = || {
+        locks.lock("report").cron("*/5 * * * * *", async |tick| {
+            runs.add();
+            sleep(ms(80_000)).await;
+            succeed(tick).await
+        })
+    };
+    assert!(
+        timeout(ms(230_000), async { tokio::join!(replica(), replica()) })
+            .await
+            .is_err()
+    );
+    assert_eq!(runs.get(), 3);
 }
 
 #[tokio::test]
