@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join_all};
-use lock_runtime::LockGuard;
+use futures_util::future::join_all;
 use lock_test_postgres::{PostgresServer, TestDatabase};
 use lock_tests::{Proxy, eventually, spawn};
 
@@ -27,24 +26,27 @@ async fn many_calls_share_five_connections_and_their_statements() {
 #[tokio::test]
 async fn an_uncontended_call_takes_the_short_procedure() {
     each_way(async |fixture| {
-        let refusal = "jsonb_build_object('name', request->'names'->0, 'value', '', 'remaining_ms', 1)";
-        for (function, reply) in [("acquire", refusal), ("release", r#"'"missing"'::jsonb"#)] {
-            let head = format!("distributed_lock.{function}(request jsonb, clock timestamptz)");
+        let replace = |head: &str, body: &str| {
             sql(
                 &fixture,
-                &format!("CREATE OR REPLACE FUNCTION {head} RETURNS jsonb RETURN {reply}"),
-            );
-        }
+                &format!("CREATE OR REPLACE FUNCTION distributed_lock.{head} RETURN {body}"),
+            )
+        };
+        replace(
+            "acquire(request jsonb, clock timestamptz) RETURNS jsonb",
+            "jsonb_build_array(jsonb_build_object('name', request->'names'->0, 'value', '', 'remaining_ms', 1))",
+        );
+        replace(
+            "release(request jsonb, clock timestamptz) RETURNS jsonb",
+            r#"'"missing"'::jsonb"#,
+        );
+        let try_acquire = async || fixture.manager().lock("a").ttl(LONG).try_acquire().await.unwrap();
+
         // A search for holders that was slow is left to `acquire`.
-        eventually("a call gets the lock", SOON, async || {
-            let guard = fixture.manager().lock("a").ttl(LONG).try_acquire().await.unwrap();
-            OptionFuture::from(guard.map(LockGuard::release))
-                .await
-                .transpose()
-                .unwrap()
-                .is_some()
-        })
-        .await;
+        replace("is_slow_search(started timestamptz) RETURNS boolean", "true");
+        assert!(try_acquire().await.is_none());
+        replace("is_slow_search(started timestamptz) RETURNS boolean", "false");
+        try_acquire().await.unwrap().release().await.unwrap();
     })
     .await;
 }
