@@ -1,11 +1,12 @@
-//! Three processes run one periodic job, and one of them is killed in each tick.
+//! Three processes run one periodic job, while they are killed one at a time.
 //!
 //! `LOCK_TESTS_TICKS=300` makes the run longer, with a shorter period. If `LOCK_TESTS_FAKETIME` is
 //! the path of `libfaketime.so.1`, the clocks of the processes are an hour apart.
 
 use std::collections::HashMap;
 use std::env;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use lock_tests::process::{self, Owned};
 use lock_tests::{Fixture, Topology, eventually_blocking};
@@ -16,6 +17,20 @@ struct Line {
     is_end: bool,
     tick: u64,
     pid: u32,
+}
+
+fn read_log(path: &Path) -> Vec<Line> {
+    let text = std::fs::read_to_string(path).unwrap();
+    let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    let parse = |line: &str| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        Line {
+            is_end: words[0] == "end",
+            tick: words[1].parse().unwrap(),
+            pid: words[2].parse().unwrap(),
+        }
+    };
+    whole_lines.map(parse).collect()
 }
 
 async fn kill_a_replica_in_each_tick(topology: Topology) {
@@ -40,19 +55,7 @@ async fn kill_a_replica_in_each_tick(topology: Topology) {
         }
         Owned::spawn(command)
     };
-    let lines = || -> Vec<Line> {
-        let text = std::fs::read_to_string(log.path()).unwrap();
-        let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-        let parse = |line: &str| {
-            let words: Vec<_> = line.split_whitespace().collect();
-            Line {
-                is_end: words[0] == "end",
-                tick: words[1].parse().unwrap(),
-                pid: words[2].parse().unwrap(),
-            }
-        };
-        whole_lines.map(parse).collect()
-    };
+    let lines = || read_log(log.path());
     let wait_for = |is_end: bool, tick: u64| {
         let find = || {
             lines()
@@ -99,4 +102,40 @@ async fn each_tick_succeeds_once_on_redis() {
 #[tokio::test]
 async fn each_tick_succeeds_once_on_postgres() {
     kill_a_replica_in_each_tick(Topology::Postgres).await;
+}
+
+#[tokio::test]
+async fn replicas_in_different_time_zones_follow_one_cron_schedule() {
+    let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(40)).await;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    // Each second of this hour and the next in UTC. By a replica's local time, that is hours away.
+    let hour = UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600;
+    let expression = format!("* * {},{} * * *", hour % 24, (hour + 1) % 24);
+    let mut replicas = Vec::from(["PST8", "NPT-5:45", "NZST-12"].map(|zone| {
+        let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
+        command
+            .args(["cron", fixture.url(), &expression])
+            .arg(log.path())
+            .env("TZ", zone);
+        Owned::spawn(command)
+    }));
+
+    // A replica is killed after its second run, so that each has to take over.
+    eventually_blocking("each replica has run the job", Duration::from_secs(60), || {
+        let lines = read_log(log.path());
+        replicas.retain(|replica| lines.iter().filter(|line| line.pid == replica.id()).count() < 2);
+        replicas.is_empty()
+    });
+
+    let lines = read_log(log.path());
+    assert!(lines.is_sorted_by_key(|line| line.tick), "{lines:?}");
+    assert!(
+        lines.iter().all(|line| (hour..hour + 2).contains(&(line.tick / 3600))),
+        "{lines:?}"
+    );
+    for (index, pair) in lines.windows(2).enumerate() {
+        // Only the last run of a killed replica may be repeated.
+        let runs_again = lines[index + 1..].iter().any(|line| line.pid == pair[0].pid);
+        assert!(pair[0].tick < pair[1].tick || !runs_again, "{lines:?}");
+    }
 }

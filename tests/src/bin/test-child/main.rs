@@ -29,6 +29,7 @@ fn main() -> ExitCode {
     match arguments[..] {
         ["connect", ref arguments @ ..] => connect::run(arguments),
         ["contend", ref arguments @ ..] => contend::run(arguments),
+        ["cron", url, expression, log] => periodic::cron(url, expression, log),
         ["exit", ref arguments @ ..] => exit::run(arguments),
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
@@ -37,7 +38,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | distributed-lock | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | distributed-lock | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
         ),
     }
     ExitCode::SUCCESS

@@ -24,3 +24,17 @@ pub(crate) async fn run(arguments: &[&str]) {
     });
     job.await.unwrap();
 }
+
+/// `URL EXPRESSION LOG`: runs a cron job, and writes the end of each run to the log, with its
+/// planned time in seconds.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn cron(url: &str, expression: &str, log: &str) {
+    let log = File::options().append(true).open(log).unwrap();
+    let locks = LockManager::connect(url).await.unwrap();
+    let request = locks.lock("report").ttl(Duration::from_secs(3));
+    let job = request.cron(expression, async |tick| {
+        let tick = tick.duration_since(UNIX_EPOCH).unwrap().as_secs();
+        (&log).write_all(format!("end {tick} {}\n", std::process::id()).as_bytes())
+    });
+    job.await.unwrap();
+}
