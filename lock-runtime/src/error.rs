@@ -373,7 +373,8 @@ fn for_key(key: Option<&Key>) -> impl fmt::Display {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// No renewal was confirmed before the deadline: the backend did not reply in time, or the
+    /// The ttl ran out. Either renewal is turned off and the lease was not
+    /// [extended](crate::Lease::extend), or the backend did not confirm a renewal in time, or the
     /// machine slept.
     Expired,
     /// Another caller holds the lock now.
@@ -390,7 +391,7 @@ pub enum LostReason {
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Expired => "it expired before a renewal was confirmed",
+            Self::Expired => "its ttl ran out",
             Self::Taken => "another caller holds it now",
             Self::Missing => "its key is gone from the server",
             Self::MaxHold => "`max_hold` was exceeded",

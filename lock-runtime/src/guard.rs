@@ -45,6 +45,15 @@ impl LockGuard {
         self.lease().fence()
     }
 
+    /// Renews the lease to its full ttl now. Shorthand for [`Lease::extend`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Lease::extend`].
+    pub async fn extend(&self) -> Result<(), LockError> {
+        self.lease().extend().await
+    }
+
     /// Releases the lock, and waits for the reply of the backend.
     ///
     /// A [`reentrant`](crate::LockRequest::reentrant) guard may share its lease with the locked

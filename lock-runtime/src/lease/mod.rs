@@ -15,15 +15,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::unconstrained;
+
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
-use crate::lease::state::{LeaseInner, LeaseState};
+use crate::lease::state::{LeaseInner, LeaseState, deadline};
+
+/// [`Lease::extend`] reports the first failure after this time. Retries are at most 2 s apart.
+const EXTEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone
 /// does not keep the lock held.
 ///
-/// All methods read local state and send no request to the backend.
+/// Only [`extend`](Self::extend) sends a request to the backend.
 #[derive(Clone)]
 pub struct Lease(Arc<dyn AnyLease>);
 
@@ -108,6 +113,57 @@ impl Lease {
             key: self.inner().key().clone(),
             reason,
         })
+    }
+
+    /// Renews the lease to its full ttl now.
+    ///
+    /// With [`never_renew`](crate::LockRequest::never_renew) (`renew = false`), this ties the lock
+    /// to the holder's progress: a holder that hangs stops extending, and loses the lock after one
+    /// ttl. [`max_hold`](crate::LockRequest::max_hold) still ends the lease.
+    ///
+    /// ```
+    /// # async fn import(_: u32) {}
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lock_runtime::LockError> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("import").never_renew().acquire().await?;
+    /// for batch in 0..100 {
+    ///     import(batch).await;
+    ///     guard.lease().extend().await?;
+    /// }
+    /// guard.release().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::Lost`] if the lease is lost or was released. It is never acquired again.
+    /// - [`LockError::Unavailable`] within 5 s if the backend fails. The lease is still valid for
+    ///   [`remaining`](Self::remaining), and the renewal is retried in the background until then.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: if the future is dropped, the renewal continues in the background.
+    pub async fn extend(&self) -> Result<(), LockError> {
+        let now = || self.inner().clock.now();
+        let asked = now();
+        let mut replies = self.inner().request_renewal(asked);
+        loop {
+            self.ensure_held()?;
+            // A renewal that was already in flight does not count.
+            if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) {
+                return Ok(());
+            }
+            let failure = replies
+                .borrow()
+                .clone()
+                .filter(|_| now().since(asked) >= EXTEND_TIMEOUT);
+            if let Some(reason) = failure {
+                return Err(LockError::backend(Some(self.key().clone()), reason, None));
+            }
+            // The lease owns the sender, so the channel stays open.
+            drop(unconstrained(replies.changed()).await);
+        }
     }
 
     /// Waits until the lease is lost. Never returns if the lease is released while it is valid.

@@ -21,7 +21,7 @@ impl LeaseTimer {
     #[must_use]
     pub(crate) fn insert(&self, lease: &Arc<LeaseInner>) -> bool {
         let make = |key| {
-            lease.timer_key.get_or_init(|| key);
+            lease.timer.get_or_init(|| (Arc::downgrade(&self.inner), key));
             Arc::clone(lease)
         };
         self.inner.insert(lease.next_event(), make).1
@@ -31,11 +31,11 @@ impl LeaseTimer {
     pub(crate) fn update<'a>(&self, leases: impl IntoIterator<Item = &'a Arc<LeaseInner>>) {
         let leases = leases.into_iter();
         self.inner
-            .update(leases.filter_map(|lease| Some((*lease.timer_key.get()?, lease.next_event()))));
+            .update(leases.filter_map(|lease| Some((lease.timer.get()?.1, lease.next_event()))));
     }
 
     pub(crate) fn remove(&self, lease: &LeaseInner) {
-        if let Some(key) = lease.timer_key.get() {
+        if let Some((_, key)) = lease.timer.get() {
             drop(self.inner.remove(*key));
         }
     }

@@ -18,6 +18,7 @@ mod compensation;
 mod conflicts;
 mod current;
 mod errors;
+mod extend;
 mod fences;
 mod gate;
 mod guard;

@@ -4,16 +4,17 @@
 //! *reported* by [`LeaseInner::report_loss`], which wakes the body and writes a log line.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock, nanos};
-use crate::background::timer::TimerKey;
+use crate::background::timer::{Timer, TimerKey};
 use crate::context::ManagerContext;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::context::warnings::Warning;
@@ -67,11 +68,23 @@ pub(crate) struct LeaseInner {
     /// body starts.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
-    pub(crate) timer_key: OnceLock<TimerKey>,
-    lost: OnceLock<Box<Notify>>,
+    /// The timer that renews this lease, and the lease's entry there.
+    pub(crate) timer: OnceLock<(Weak<Timer<Arc<LeaseInner>>>, TimerKey)>,
+    signals: OnceLock<Box<Signals>>,
     /// Wakes the call that acquired the lease when the lease is lost. An `AtomicWaker` holds only
-    /// one waker, so re-entrant calls wait on `lost`.
+    /// one waker, so re-entrant calls wait on `Signals::lost`.
     pub(crate) body_waker: AtomicWaker,
+}
+
+/// What tasks can wait for. Most leases never need it.
+#[derive(Default)]
+struct Signals {
+    lost: Notify,
+    /// Changes with each reply to a renewal, and when the lease ends. Holds the reason if that
+    /// renewal has failed.
+    renewals: watch::Sender<Option<String>>,
+    /// The commits of tied transactions that are in flight.
+    commits: TaskTracker,
 }
 
 struct Progress {
@@ -169,8 +182,8 @@ impl LeaseInner {
             progress: Mutex::new(progress),
             #[cfg(feature = "once")]
             result: OnceLock::new(),
-            timer_key: OnceLock::new(),
-            lost: OnceLock::new(),
+            timer: OnceLock::new(),
+            signals: OnceLock::new(),
             body_waker: AtomicWaker::new(),
         }
     }
@@ -276,7 +289,31 @@ impl LeaseInner {
     /// happened before it was created, so create it first, then check [`loss`](Self::loss), and
     /// then await it.
     pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
-        self.lost.get_or_init(Box::default).notified()
+        self.signals().lost.notified()
+    }
+
+    fn signals(&self) -> &Signals {
+        self.signals.get_or_init(Box::default)
+    }
+
+    fn announce(&self, failure: Option<String>) {
+        if let Some(signals) = self.signals.get() {
+            signals.renewals.send_replace(failure);
+        }
+    }
+
+    /// Counts a commit as in flight until the token is dropped.
+    #[cfg(feature = "sqlx")]
+    pub(crate) fn begin_commit(&self) -> TaskTrackerToken {
+        self.signals().commits.token()
+    }
+
+    /// Returns the commits that are in flight, if there are any.
+    pub(crate) fn commits(&self) -> Option<TaskTracker> {
+        let commits = &self.signals.get()?.commits;
+        // A tracker can only be awaited once it is closed. It still counts new tokens.
+        commits.close();
+        (!commits.is_empty()).then(|| commits.clone())
     }
 
     pub(crate) fn mark_lost(&self, reason: LostReason) {
@@ -298,9 +335,10 @@ impl LeaseInner {
         let shield = progress.shield.take();
         drop(progress);
         drop((held, shield));
-        if let Some(lost) = self.lost.get() {
-            lost.notify_waiters();
+        if let Some(signals) = self.signals.get() {
+            signals.lost.notify_waiters();
         }
+        self.announce(None);
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
         if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
@@ -324,6 +362,7 @@ impl LeaseInner {
         }
         progress.failing = None;
         drop(progress);
+        self.announce(None);
         self.report_loss();
         true
     }
@@ -446,6 +485,19 @@ impl LeaseInner {
         }
     }
 
+    /// Makes a renewal due at `now`, even if renewal is turned off. Returns a receiver for
+    /// [`Signals::renewals`].
+    pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<String>> {
+        let replies = self.signals().renewals.subscribe();
+        self.progress.lock().schedule_renewal(now);
+        if let Some((timer, key)) = self.timer.get()
+            && let Some(timer) = timer.upgrade()
+        {
+            timer.update(std::iter::once_with(|| (*key, self.next_event())));
+        }
+        replies
+    }
+
     /// Returns how long to wait for a reply before retrying a renewal sent at `now`. The timeout is
     /// short enough to leave time for a retry before the deadline.
     pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
@@ -463,7 +515,7 @@ impl LeaseInner {
         }
         // A reply that arrives after the deadline cannot revive the lease.
         let is_held = progress.state_at(now) == LeaseState::Held;
-        let mut renewed_with_margin = None;
+        let (mut renewed_with_margin, mut failure_reason) = (None, None);
         match reply {
             Ok(Renewed::Extended) if is_held => {
                 renewed_with_margin = Some(progress.deadline.since(now));
@@ -477,7 +529,8 @@ impl LeaseInner {
             Ok(Renewed::Missing) => progress.record_loss(LostReason::Missing),
             Ok(Renewed::Taken) => progress.record_loss(LostReason::Taken),
             Err(failure) if failure.kind == BackendErrorKind::WrongType => progress.record_loss(LostReason::Taken),
-            Err(_) => {
+            Err(failure) => {
+                failure_reason = Some(failure.reason);
                 let left = progress.deadline.since(now);
                 let delay = (self.options.ttl / 10)
                     .min(left / 8)
@@ -489,6 +542,7 @@ impl LeaseInner {
             }
         }
         drop(progress);
+        self.announce(failure_reason);
         if let Some(margin) = renewed_with_margin {
             self.metrics.renewed(margin);
             self.telemetry.renewed(self.key(), self.fence);
