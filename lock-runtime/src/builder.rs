@@ -51,6 +51,7 @@ pub struct LockManagerBuilder {
     wait_for_release: bool,
     owner: Option<String>,
     default_wait: Option<Duration>,
+    outage_timeout: Duration,
     #[cfg(feature = "queue")]
     queue: crate::queue_settings::QueueSettings,
 }
@@ -65,6 +66,7 @@ impl Default for LockManagerBuilder {
             wait_for_release: false,
             owner: None,
             default_wait: None,
+            outage_timeout: Duration::MAX,
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
         }
@@ -89,6 +91,27 @@ impl LockManagerBuilder {
     /// [`redlock`](Self::redlock) or [`store`](Self::store) is set.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.address = Some(BackendAddress::Url(url.into()));
+        self
+    }
+
+    /// Keeps the locks in the database of `pool`, with its address, credentials and TLS settings.
+    /// Replaces [`url`](Self::url).
+    ///
+    /// The manager opens its own connections, so that a busy pool delays no renewal. It follows a
+    /// password that [`set_connect_options`](sqlx::Pool::set_connect_options) changes, but not a
+    /// new address. Certificates are checked as libpq does: see
+    /// [`postgres`](crate::guide::postgres).
+    ///
+    /// ```no_run
+    /// # async fn example(url: &str) -> Result<(), Box<dyn std::error::Error>> {
+    /// let pool = sqlx::PgPool::connect(url).await?;
+    /// lock_runtime::LockManager::builder().sqlx_pool(&pool).connect().await?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(feature = "sqlx")]
+    pub fn sqlx_pool(mut self, pool: &sqlx::PgPool) -> Self {
+        self.address = Some(BackendAddress::SqlxPool(pool.clone()));
         self
     }
 
@@ -342,6 +365,29 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Limits how long a call waits for a backend whose requests fail, whatever its `wait`. The
+    /// call then returns [`LockError::Unavailable`]. Zero means one try. Default: no limit besides
+    /// `wait`.
+    ///
+    /// A request to a server that hangs counts as failed when this time and another 700 ms are
+    /// over. The limit does not apply to leaders, periodic jobs, workers or renewals.
+    ///
+    /// ```
+    /// # async fn example() -> Result<(), lock_runtime::LockError> {
+    /// use std::time::Duration;
+    ///
+    /// let builder = lock_runtime::LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.outage_timeout(Duration::from_secs(1)).connect().await?;
+    /// // Waits five minutes for another holder, but only a second for a server that is down.
+    /// let guard = locks.lock("report").wait(Duration::from_secs(300)).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn outage_timeout(mut self, timeout: Duration) -> Self {
+        self.outage_timeout = timeout;
+        self
+    }
+
     /// Validates the settings, and defers connecting until the first call. Use this if the
     /// application may start before its server.
     ///
@@ -380,7 +426,7 @@ impl LockManagerBuilder {
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
         (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
-        context.wait_for_release = self.wait_for_release;
+        (context.wait_for_release, context.outage_timeout) = (self.wait_for_release, self.outage_timeout);
         #[cfg(feature = "queue")]
         {
             context.queue = self.queue;

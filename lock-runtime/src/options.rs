@@ -333,6 +333,8 @@ pub(crate) struct WaitLimits {
     /// How long to keep retrying while the backend is unavailable. `None` means no waiting, but a
     /// request that got no reply is still repeated, because it may have acquired the lock.
     pub(crate) backend: Option<Duration>,
+    /// The manager's `outage_timeout`, or `Duration::MAX` if none applies.
+    pub(crate) outage: Duration,
 }
 
 /// The options that a lease needs as long as it lives.
@@ -399,6 +401,7 @@ impl CallOptions {
         WaitLimits {
             holder: holder.filter(is_positive),
             backend: backend.filter(is_positive),
+            outage: Duration::MAX,
         }
     }
 }
@@ -497,6 +500,7 @@ mod tests {
         WaitLimits {
             holder: Some(holder),
             backend: Some(backend),
+            outage: Duration::MAX,
         }
     }
 
@@ -547,6 +551,7 @@ mod tests {
         let no_wait = WaitLimits {
             holder: None,
             backend: None,
+            outage: Duration::MAX,
         };
         assert_eq!(valid(CallOptions::fail().wait(SECOND)).wait, no_wait);
         assert_eq!(valid(CallOptions::retry().wait(Duration::ZERO)).wait, no_wait);

@@ -13,8 +13,8 @@ use super::multi_key::ContendedKeys;
 use super::request::{Grant, Request, Timing};
 use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
 use crate::backend::{
-    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, QueueRequest, REPLY_TIMEOUT,
-    Refusal, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, QueueRequest, REPLY_GRACE,
+    REPLY_TIMEOUT, Refusal, SubscribeTo, Subscription,
 };
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
@@ -27,8 +27,6 @@ use crate::lease::release;
 use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
-/// How long a call waits for a reply after its time is over. It must return within 1 s of that.
-const REPLY_GRACE: Duration = Duration::from_millis(700);
 /// How long a call that does not wait retries failed requests. It must return within 5 s.
 const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
@@ -165,8 +163,9 @@ impl<'a> Call<'a> {
                 None => {}
             }
             if !polls {
-                // A sleeping waiter is not told of an outage, so it looks for one now and then.
-                (due, self.outage) = (self.backend_deadline(now), FailingAcquire::default());
+                let gives_up = |_| self.backend_deadline(now, self.options.wait.outage);
+                due = self.failing_since.map_or(BootInstant::NEVER, gives_up);
+                self.outage = FailingAcquire::default();
             }
             if is_woken || (polls && now >= due) {
                 return Ok(None);
@@ -358,16 +357,16 @@ impl<'a> Call<'a> {
     /// that an outage is logged and a very slow server is still heard.
     fn reply_timeout(&self, now: BootInstant) -> Duration {
         let failing_for = self.failing_since.map_or(Duration::ZERO, |since| now.since(since));
-        (self.backend_deadline(now).since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
+        let gives_up = self.backend_deadline(now, self.options.wait.outage);
+        (gives_up.since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
     }
 
-    /// Returns when the call gives up if no request succeeds from `now` on.
-    fn backend_deadline(&self, now: BootInstant) -> BootInstant {
+    /// Returns when the call gives up if no request succeeds from `now` on. `limit` is the longest
+    /// time for which requests may fail.
+    fn backend_deadline(&self, now: BootInstant, limit: Duration) -> BootInstant {
         let wait = self.options.wait;
-        let deadline = self
-            .failing_since
-            .unwrap_or(now)
-            .plus(wait.backend.unwrap_or(RETRY_PERIOD));
+        let patience = wait.backend.unwrap_or(RETRY_PERIOD).min(limit);
+        let deadline = self.failing_since.unwrap_or(now).plus(patience);
         wait.holder.map_or(deadline, |_| deadline.min(self.deadline))
     }
 
@@ -384,7 +383,7 @@ impl<'a> Call<'a> {
                 sent: granted_at,
                 replied: granted_at,
             };
-            return self.back_off(self.late_grant(), timing).map(|()| None);
+            return self.back_off(self.late_grant(), timing, Duration::MAX).map(|()| None);
         }
         // While the next waiter is quiet, a hand-off leaves no position behind, and no poll is in
         // flight when the lock is released.
@@ -488,12 +487,17 @@ impl<'a> Call<'a> {
         if is_split && self.options.wait.holder.is_some() {
             self.failing_since = None;
         }
-        self.back_off(failure, timing)
+        let limit = if is_split {
+            Duration::MAX
+        } else {
+            self.options.wait.outage
+        };
+        self.back_off(failure, timing, limit)
     }
 
-    fn back_off(&mut self, failure: BackendError, timing: Timing) -> Result<(), LockError> {
+    fn back_off(&mut self, failure: BackendError, timing: Timing, limit: Duration) -> Result<(), LockError> {
         let since = *self.failing_since.get_or_insert(timing.sent);
-        let give_up_at = self.backend_deadline(timing.sent);
+        let give_up_at = self.backend_deadline(timing.sent, limit);
         // These failures take long, so only a call that waits for the backend tries again.
         let is_slow = matches!(
             failure.kind,

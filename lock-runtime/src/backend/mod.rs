@@ -60,6 +60,8 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 /// How long a request waits for its reply by default. It fails sooner if the backend detects that
 /// the connection is dead.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
+/// How long a call waits for a reply after its time is over. It must return within 1 s of that.
+pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;

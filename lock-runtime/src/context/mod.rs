@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use crate::backend::{Backend, Capabilities, Claim};
+use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
@@ -20,7 +20,7 @@ use crate::error::LockError;
 use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::mutex::Mutex;
-use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
+use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions, StoppedBy};
 use crate::telemetry::{self, Telemetry};
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
@@ -43,6 +43,8 @@ pub(crate) struct ManagerContext {
     pub(crate) owner: Arc<str>,
     pub(crate) default_ttl: Duration,
     pub(crate) default_wait: Option<Duration>,
+    /// How long a call may wait for a backend whose requests fail. `Duration::MAX` means no limit.
+    pub(crate) outage_timeout: Duration,
     /// Whether spans and events show a hash instead of the key.
     pub(crate) redact_keys: bool,
     /// Whether leases are handed off to the next waiter in this process, without a request to the
@@ -87,6 +89,7 @@ impl ManagerContext {
             owner: owner.into(),
             default_ttl: DEFAULT_TTL,
             default_wait: None,
+            outage_timeout: Duration::MAX,
             outage: Outage::default(),
             warnings: Warnings::default(),
             late_renewals: Mutex::default(),
@@ -105,6 +108,11 @@ impl ManagerContext {
             Caller::Outside => self.held_leases.is_closed(),
             Caller::InBody => self.tasks.is_closed(),
         }
+    }
+
+    /// Returns the longest time that a call may wait for one request and its retries.
+    pub(crate) fn request_limit(&self) -> Duration {
+        self.outage_timeout.saturating_add(REPLY_GRACE)
     }
 
     /// Creates a claim for a new lease.
@@ -175,6 +183,9 @@ impl ManagerContext {
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
         let mut resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
         resolved.lease.may_return_early &= !self.wait_for_release;
+        if options.stopped_by == StoppedBy::Caller {
+            resolved.wait.outage = self.outage_timeout;
+        }
         if resolved.mode == LockMode::Permits(1) && !self.capabilities.has_shared_holders {
             resolved.mode = LockMode::Exclusive;
         }

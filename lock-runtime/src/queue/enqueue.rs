@@ -30,7 +30,7 @@ pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
         Arc::<str>::from(key.as_str()),
     );
     Ok(Box::pin(async move {
-        let reply = client.request(move |store, timeout| {
+        let reply = client.request_for_call(move |store, timeout| {
             let group = Arc::clone(&group);
             Box::pin(async move { store.has_unfinished(&group, timeout).await })
         });
@@ -62,7 +62,7 @@ pub(super) async fn enqueue(
         ticket,
         has_reply: false,
     };
-    let request = client.request(move |store, timeout| {
+    let request = client.request_for_call(move |store, timeout| {
         let job = Arc::clone(&job);
         Box::pin(async move { store.enqueue(&job, timeout).await })
     });

@@ -63,6 +63,12 @@ impl JobStoreClient {
         self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
     }
 
+    /// Like [`request`](Self::request), for a locked call, to which `outage_timeout` applies.
+    pub(super) async fn request_for_call<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
+        let timeout = CALLER_TIMEOUT.min(self.context.request_limit());
+        self.request_with(timeout, request, |reply| reply).await
+    }
+
     /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply in a background
     /// task, so `read` runs even if this future is dropped.
     pub(super) async fn request_with<T: Send + 'static, R: Send + 'static>(

@@ -31,6 +31,7 @@ mod lost_reply;
 mod not_polled;
 mod once;
 mod outage;
+mod outage_timeout;
 mod permissions;
 mod reconnect;
 mod refused;
