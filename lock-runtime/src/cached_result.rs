@@ -8,6 +8,7 @@
 //! Do not add a timestamp: `Tie::with_result` and the release both send the record, and PostgreSQL
 //! checks that the two copies are equal.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::json;
@@ -150,8 +151,10 @@ impl ResultSpec {
 /// A result to be cached when the lease is released.
 pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
-    /// Set once the body has returned `Ok`.
+    /// Set once the body has returned `Ok`, unless its value is already `committed`.
     record: Mutex<Option<String>>,
+    /// The value that a tied transaction has stored, once the server has confirmed the commit.
+    pub(crate) committed: OnceLock<Box<RawValue>>,
     /// Cancelled when the request that stores the record and releases the lock has ended.
     pub(crate) released: CancellationToken,
 }
@@ -161,6 +164,7 @@ impl PendingResult {
         Self {
             spec,
             record: Mutex::new(None),
+            committed: OnceLock::new(),
             released: CancellationToken::new(),
         }
     }

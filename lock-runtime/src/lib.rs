@@ -22,9 +22,11 @@
 //! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `cron` | no | `LockRequest::cron`, for periodic jobs with a cron expression: [`guide::periodic_jobs`] |
-//! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
+//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response or a status: [`guide::web_services`] |
+//! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it: [`guide::web_services`] |
 //! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
+//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.8 and 0.9; includes `postgres`: [`guide::transactions`] |
 //! | `conformance` | no | a test suite for your own [`LockStore`](store::LockStore): [`guide::stores`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | TLS, for URLs with `rediss://` or `sslmode`. The first two include a crypto provider; `tls`, which `postgres` enables, does not: [`guide::servers`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -78,6 +80,7 @@ mod queue;
 #[cfg(feature = "queue")]
 mod queue_settings;
 mod request;
+mod response;
 mod shield;
 pub mod store;
 mod telemetry;

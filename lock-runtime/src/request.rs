@@ -15,6 +15,8 @@ use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
 use crate::lease::run;
 use crate::manager::LockManager;
+#[cfg(feature = "once")]
+use crate::manager::run_once::committed;
 use crate::options::CallOptions;
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
@@ -138,7 +140,8 @@ impl LockRequest {
         self
     }
 
-    /// Turns renewal off: the lease ends after one ttl.
+    /// Turns renewal off: the lease ends after one ttl, unless the holder calls
+    /// [`Lease::extend`](crate::Lease::extend).
     pub fn never_renew(mut self) -> Self {
         self.options = self.options.never_renew();
         self
@@ -370,11 +373,13 @@ impl LockRequest {
             read_back: result_codec.read_back,
         };
         // Declared before the body, so that the body is dropped before the lock is released.
-        let mut handle = None;
+        let (mut handle, read) = (None, result_codec.read);
         let outcome = self
             .manager
             .run_once(key, options, (spec, result_codec), &mut handle, pin!(body))
             .await;
-        run::end(handle, outcome?).await
+        let lease = handle.as_ref().map(|handle| handle.lease().clone());
+        let ended = run::end(handle, outcome?).await;
+        ended.or_else(|lost| lease.and_then(|lease| committed(&lease, read)).ok_or(lost))
     }
 }

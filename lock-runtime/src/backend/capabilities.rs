@@ -91,7 +91,7 @@ impl Capabilities {
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
         if !self.has_transactions {
             let backends = "the `postgres://` URL of the database that runs the transaction";
-            return Err(unsupported(Some(key), "`Tie` and `PreparedJob`", backends));
+            return Err(unsupported(Some(key), "tied transactions and `PreparedJob`", backends));
         }
         Ok(())
     }

@@ -21,6 +21,8 @@ pub(crate) enum BackendAddress {
     /// The URLs of the Redlock servers.
     Redlock(Vec<String>),
     Store(Arc<dyn DynStore>),
+    #[cfg(feature = "sqlx")]
+    SqlxPool(sqlx::PgPool),
 }
 
 /// Creates the backend, without connecting.
@@ -39,7 +41,12 @@ pub(crate) fn open(
         tls_client: Arc::default(),
         ..settings.clone()
     };
-    let is_postgres = matches!(address, BackendAddress::Url(url) if url.to_ascii_lowercase().starts_with("postgres"));
+    let is_postgres = match address {
+        BackendAddress::Url(url) => url.to_ascii_lowercase().starts_with("postgres"),
+        BackendAddress::Redlock(_) | BackendAddress::Store(_) => false,
+        #[cfg(feature = "sqlx")]
+        BackendAddress::SqlxPool(_) => true,
+    };
     if settings.notifications_url.is_some() && !is_postgres {
         let reason = "only a `postgres://` backend supports this option; leave it out";
         return Err(LockError::invalid_option(None, "notifications_url", reason));
@@ -47,6 +54,8 @@ pub(crate) fn open(
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
         BackendAddress::Store(store) => Arc::new(CustomBackend::new(Arc::clone(store), settings)?),
+        #[cfg(feature = "sqlx")]
+        BackendAddress::SqlxPool(pool) => Arc::new(super::postgres::sqlx_pool::open(pool, settings)?),
         #[cfg(feature = "redis")]
         BackendAddress::Redlock(urls) => {
             let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
@@ -111,7 +120,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         #[cfg(feature = "redis")]
         "redlock" => Ok(Arc::new(RedlockBackend::new(&HostList::split(url)?.urls()?, settings)?)),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::PostgresBackend::new(url, settings)?)),
+        "postgres" | "postgresql" => Ok(Arc::new(super::postgres::PostgresBackend::new(url, None, settings)?)),
         #[cfg(not(feature = "postgres"))]
         "postgres" | "postgresql" => Err(missing_feature("PostgreSQL", "postgres")),
         #[cfg(not(feature = "redis"))]

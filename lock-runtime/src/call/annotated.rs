@@ -12,7 +12,9 @@ use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::run::{self, BodyEnd, LossWatch, release_to_await, wait_released};
+use crate::lease::run::{self, BodyEnd, LossWatch};
+#[cfg(feature = "once")]
+use crate::manager::run_once::{ReadResult, committed};
 use crate::manager::{LockManager, PendingAcquire, Precondition};
 use crate::options::{CallOptions, OnConflict};
 
@@ -47,6 +49,9 @@ enum CallPhase<R> {
     Running(LossWatch),
     /// The call waits until the lock is released, and then returns the stored output.
     Releasing(BoxFuture<'static, ()>, Box<R>),
+    /// A call with `once` has started. Holds the function that decodes its result.
+    #[cfg(feature = "once")]
+    Once(ReadResult<R>),
     Done,
 }
 
@@ -210,15 +215,14 @@ impl<R> Call<R> {
             BodyEnd::Lost(reason) => self.lost(reason),
             BodyEnd::Finished | BodyEnd::Refused => None,
         };
-        let pending = self.handle.as_mut().and_then(LeaseHandle::end_call);
-        let awaited = release_to_await(pending, end);
+        let ending = run::end_call(&mut self.handle, end);
         if let Some(error) = lost {
             *output = Poll::Ready((self.returns.refused)(error));
         }
-        if let Some(pending) = awaited
+        if let Some(ending) = ending
             && let Poll::Ready(output) = std::mem::replace(output, Poll::Pending)
         {
-            self.phase = CallPhase::Releasing(Box::pin(wait_released(pending)), Box::new(output));
+            self.phase = CallPhase::Releasing(ending, Box::new(output));
         }
     }
 
@@ -283,6 +287,12 @@ impl<R> Call<R> {
             CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
             _ => Err(no_key()),
         }
+    }
+
+    /// Like [`take_key`](Self::take_key), for a call with `once` whose results `read` decodes.
+    #[cfg(feature = "once")]
+    pub(super) fn start_once(&mut self, read: ReadResult<R>) -> Result<(Key, LockManager), LockError> {
+        self.take_key().inspect(|_| self.phase = CallPhase::Once(read))
     }
 
     fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
@@ -398,20 +408,29 @@ impl<R> Call<R> {
         outcome: BodyOutcome<R>,
         output: impl FnOnce(BodyOutcome<R>) -> T,
     ) -> impl Future<Output = T> {
-        let pending = self.handle.as_mut().and_then(LeaseHandle::end_call);
-        let mut released =
-            release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
+        let mut ending = run::end_call(&mut self.handle, outcome.without_output());
         let mut rest = Some((outcome, output));
         poll_fn(move |context| {
-            if let Some(released) = &mut released {
-                ready!(released.as_mut().poll(context));
+            if let Some(ending) = &mut ending {
+                ready!(ending.as_mut().poll(context));
             }
             match rest.take() {
-                Some((outcome, output)) => Poll::Ready(output(outcome)),
+                Some((outcome, output)) => Poll::Ready(output(self.committed_or(outcome))),
                 // Reached only if the future is polled after completion.
                 None => Poll::Pending,
             }
         })
+    }
+
+    /// Replaces a loss with the result that the body had committed, if there is one.
+    fn committed_or(&self, outcome: BodyOutcome<R>) -> BodyOutcome<R> {
+        match (&outcome, &self.phase, &self.handle) {
+            #[cfg(feature = "once")]
+            (BodyOutcome::Lost { .. }, CallPhase::Once(read), Some(handle)) => {
+                committed(handle.lease(), *read).map_or(outcome, BodyOutcome::Finished)
+            }
+            _ => outcome,
+        }
     }
 
     pub(crate) fn refuse(&self, error: LockError) -> R {

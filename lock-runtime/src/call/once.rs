@@ -88,7 +88,7 @@ impl<R> Call<R> {
         body: Pin<&mut F>,
     ) -> BodyOutcome<R> {
         let options = Box::new(self.options());
-        let (key, manager) = match self.take_key() {
+        let (key, manager) = match self.start_once(result_codec.read) {
             Ok(found) => found,
             Err(error) => return BodyOutcome::Refused(self.refuse(error)),
         };

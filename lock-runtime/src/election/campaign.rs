@@ -17,7 +17,6 @@ use crate::fence::Fence;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::PendingRelease;
-use crate::lease::run::wait_released;
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller};
 use crate::request::LockRequest;
@@ -167,7 +166,8 @@ impl Leadership {
     pub async fn resign(&self) {
         let _releasing = unconstrained(self.campaign.0.releasing.lock()).await;
         if let Some(release) = self.campaign.0.resign() {
-            wait_released(release).await;
+            // A failed release is already logged, and is retried in the background.
+            drop(release.wait().await);
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::background::clock::BootInstant;
+use crate::background::runtime::BackgroundRuntime;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
@@ -45,6 +46,7 @@ enum HandleKind {
 trait AnyActiveLeases: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd, until: Until) -> Option<PendingRelease>;
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
+    fn background(&self) -> &Arc<BackgroundRuntime>;
 }
 
 impl AnyActiveLeases for ActiveLeases {
@@ -54,6 +56,10 @@ impl AnyActiveLeases for ActiveLeases {
 
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
         release::start_storing(self, lease)
+    }
+
+    fn background(&self) -> &Arc<BackgroundRuntime> {
+        &self.background
     }
 }
 
@@ -113,6 +119,10 @@ impl LeaseHandle {
 
     pub(crate) fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    pub(crate) fn background(&self) -> &Arc<BackgroundRuntime> {
+        self.active_leases.background()
     }
 
     /// Ends this handle, and releases the lease if no other handle remains. The result of a `once`

@@ -2,15 +2,21 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::task::unconstrained;
 
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy;
-use crate::lease::release::PendingRelease;
-use crate::options::OnLost;
+use crate::options::{OnLost, StoppedBy};
+
+/// How long a call whose body was stopped waits for the commit that the body had sent.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records how the task that polls a body will be woken if the lease is lost.
 pub(crate) enum LossWatch {
@@ -146,12 +152,11 @@ pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, L
     let key = handle
         .as_ref()
         .map_or_else(Key::empty, |handle| handle.inner().key().clone());
-    let pending = handle.as_mut().and_then(LeaseHandle::end_call);
     let end = outcome
         .as_ref()
         .map_or_else(|reason| BodyEnd::Lost(*reason), |_| BodyEnd::Finished);
-    if let Some(pending) = release_to_await(pending, end) {
-        wait_released(pending).await;
+    if let Some(ending) = end_call(&mut handle, end) {
+        ending.await;
     }
     outcome.map_err(|reason| LockError::Lost { key, reason })
 }
@@ -164,19 +169,32 @@ pub(crate) enum BodyEnd {
     Refused,
 }
 
-/// Returns `pending` if the call must wait for the release to finish.
-pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
-    match (pending, end) {
-        // Do not wait if the lease expired, because the backend may be hanging.
-        (_, BodyEnd::Lost(LostReason::Expired))
-        // The call failed before its body ran, so there is no release to wait for.
-        | (_, BodyEnd::Refused) => None,
-        (pending, _) => pending.filter(|pending| !pending.is_done()),
+/// Starts the release after the body has been dropped. Returns what the call must wait for, if
+/// anything.
+pub(crate) fn end_call(handle: &mut Option<LeaseHandle>, end: BodyEnd) -> Option<BoxFuture<'static, ()>> {
+    let handle = handle.as_mut()?;
+    let release = match (handle.end_call(), end) {
+        // If the lease expired, the backend may be hanging. A refused call has run no body.
+        (_, BodyEnd::Lost(LostReason::Expired) | BodyEnd::Refused) => None,
+        (release, _) => release.filter(|release| !release.is_done()),
+    };
+    let lease = handle.inner();
+    let commits = matches!(end, BodyEnd::Lost(_)).then(|| lease.commits()).flatten();
+    if release.is_none() && commits.is_none() {
+        return None;
     }
-}
-
-/// Waits for the release. Ignores a failure, which is already logged and is
-/// retried in the background.
-pub(crate) async fn wait_released(pending: PendingRelease) {
-    drop(pending.wait().await);
+    let (background, now) = (Arc::clone(handle.background()), lease.clock.now());
+    let limit = (lease.options.stopped_by == StoppedBy::Caller).then(|| lease.context.request_limit());
+    Some(Box::pin(async move {
+        // Whatever times out here continues in the background. A failed release is already logged.
+        if let Some(commits) = commits {
+            let ended = unconstrained(commits.wait());
+            drop(background.timeout_at(now.plus(COMMIT_TIMEOUT), ended).await);
+        }
+        match (release, limit.filter(|limit| *limit < Duration::MAX)) {
+            (Some(release), Some(limit)) => drop(background.timeout_at(now.plus(limit), release.wait()).await),
+            (Some(release), None) => drop(release.wait().await),
+            (None, _) => {}
+        }
+    }))
 }

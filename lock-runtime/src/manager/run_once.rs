@@ -16,6 +16,7 @@ use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
+use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::run_while_held;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
@@ -27,8 +28,16 @@ pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
     pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
-    pub(crate) read: fn(&str) -> Result<R, EncodingError>,
+    pub(crate) read: ReadResult<R>,
     pub(crate) read_back: ReadBack,
+}
+
+pub(crate) type ReadResult<R> = fn(&str) -> Result<R, EncodingError>;
+
+/// Returns the result that the body has committed in a tied transaction, if it has.
+pub(crate) fn committed<R>(lease: &Lease, read: ReadResult<R>) -> Option<R> {
+    // The value was decoded once before the commit, so this does not fail.
+    read(lease.inner().result.get()?.committed.get()?.get()).ok()
 }
 
 impl LockManager {
@@ -117,6 +126,7 @@ impl LockManager {
         // success would not be cached, and the next call would run the body again.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
+            && pending.committed.get().is_none()
         {
             // Serializing runs user code, which may panic. So first store an error as the result.
             // After a panic, later calls get that error instead of running the body again.

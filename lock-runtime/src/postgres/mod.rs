@@ -3,11 +3,18 @@
 //! [`guide::transactions`](crate::guide::transactions) and
 //! [`guide::postgres`](crate::guide::postgres).
 //!
-//! You tie or enqueue with a plain SQL statement, so any version of any client library works.
+//! With sqlx, use `TiedTransaction` (feature `sqlx`). Any other client runs the statements of
+//! [`Tie`] and `PreparedJob`.
 
 mod tie;
+#[cfg(feature = "sqlx")]
+mod tied_transaction;
 
 pub use self::tie::Tie;
+#[cfg(all(feature = "sqlx", feature = "queue"))]
+pub use self::tied_transaction::IntoJob;
+#[cfg(feature = "sqlx")]
+pub use self::tied_transaction::TiedTransaction;
 pub use crate::backend::postgres::schema::SCHEMA;
 #[cfg(feature = "queue")]
 pub use crate::queue::prepared_job::PreparedJob;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 use crate::backend::postgres::json;
 use crate::backend::postgres::lock_requests::StoreResult;
@@ -13,23 +14,23 @@ use crate::lease::Lease;
 use crate::lease::reentrancy::current;
 
 /// Lets your PostgreSQL transaction commit only if no other holder has taken over the lock. A `Tie`
-/// holds the two parameters for the statement [`Tie::SQL`].
+/// holds the parameter of the statement [`Tie::SQL`]. With sqlx, use `TiedTransaction` instead.
 ///
 /// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the
 /// lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the
 /// lock until the transaction ends. [`guide::transactions`](crate::guide::transactions) has the
-/// code for sqlx, tokio-postgres and diesel-async.
+/// code for tokio-postgres and diesel-async.
 #[derive(Clone)]
 #[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
-    locks: String,
-    lease: Lease,
+    value: String,
+    pub(super) lease: Lease,
 }
 
 impl Tie {
-    /// The statement that ties a transaction to the lease. Bind [`locks`](Self::locks) to `$1`
-    /// (`text`), and [`fence`](Self::fence) to `$2` (`bigint`).
-    pub const SQL: &str = "SELECT distributed_lock.tie($1, $2)";
+    /// The statement that ties a transaction to the lease. Bind [`value`](Self::value) to `$1`,
+    /// as `text`.
+    pub const SQL: &str = "SELECT distributed_lock.tie($1)";
 
     /// The SQLSTATE with which [`Tie::SQL`] fails if the lease is lost. Under `REPEATABLE READ` and
     /// `SERIALIZABLE`, the statement can also fail with `40001` (serialization failure).
@@ -46,23 +47,17 @@ impl Tie {
             LockError::invalid_option(
                 None,
                 "tie",
-                "`Tie::current()` was called outside of a locked body; call it in the annotated function itself, not in a spawned task. If `keys` is empty, nothing is locked, so return before the tie. With a `LockGuard`, use `guard.lease().tie()`",
+                "a transaction cannot be tied outside of a locked body; begin it in the annotated function itself, not in a spawned task. If `keys` is empty, nothing is locked, so return before the tie. With a `LockGuard`, use `guard.lease().tie()`",
             )
         };
         current().ok_or_else(outside)?.tie()
     }
 
-    /// Returns the value for `$1` in [`Tie::SQL`]. It contains the names of the lease's locks, and
-    /// any value passed to [`with_result`](Self::with_result).
+    /// Returns the value for `$1` in [`Tie::SQL`]. It identifies the lease, and contains any value
+    /// passed to [`with_result`](Self::with_result).
     #[must_use]
-    pub fn locks(&self) -> &str {
-        &self.locks
-    }
-
-    /// Returns the value for `$2` in [`Tie::SQL`]: the [fencing token](Lease::fence) of the lease.
-    #[must_use]
-    pub fn fence(&self) -> i64 {
-        self.lease.fence().into()
+    pub fn value(&self) -> &str {
+        &self.value
     }
 
     /// Returns a tie that also caches `value` as the result of a function with the option `once`.
@@ -78,10 +73,20 @@ impl Tie {
     /// [`LockError::InvalidOption`] if the call does not use `once`, or if `value` cannot be
     /// deserialized as the function's `T`.
     pub fn with_result<T: Serialize + ?Sized>(&self, value: &T) -> Result<Self, LockError> {
-        let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), "with_result", reason);
+        self.encode_result("with_result", value).map(|(tie, _)| tie)
+    }
+
+    /// Like [`with_result`](Self::with_result), but also returns the encoded value. Errors name
+    /// `method`.
+    pub(super) fn encode_result<T: Serialize + ?Sized>(
+        &self,
+        method: &'static str,
+        value: &T,
+    ) -> Result<(Self, Box<RawValue>), LockError> {
+        let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
         let Some(pending) = self.lease.inner().result.get() else {
             return Err(invalid(
-                "the function that holds this lock has no `once` option, so it has no result to cache; add `once`, or, if an outer function has `once`, use that function's `Tie`"
+                "the function that holds this lock has no `once` option, so it has no result to cache; add `once`, or, if an outer function has `once`, store the result with that function's tie"
                     .to_owned(),
             ));
         };
@@ -91,19 +96,20 @@ impl Tie {
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
-        Ok(Self::new(&self.lease, Some(StoreResult { result, result_ms })))
+        Ok((Self::new(&self.lease, Some(StoreResult { result, result_ms })), value))
     }
 
     fn new(lease: &Lease, result: Option<StoreResult<'_>>) -> Self {
         #[derive(serde_derive::Serialize)]
-        struct Locks<'a> {
+        struct Value<'a> {
             names: Vec<&'a str>,
+            fence: u64,
             #[serde(flatten)]
             result: Option<StoreResult<'a>>,
         }
-        let names = lease.keys().iter().map(Key::name).collect();
+        let (names, fence) = (lease.keys().iter().map(Key::name).collect(), lease.fence().get());
         Self {
-            locks: json::encode(&Locks { names, result }),
+            value: json::encode(&Value { names, fence, result }),
             lease: lease.clone(),
         }
     }
@@ -119,7 +125,7 @@ impl fmt::Debug for Tie {
 }
 
 impl Lease {
-    /// Returns the parameters that tie a PostgreSQL transaction to this lease. No request is sent:
+    /// Returns the value that ties a PostgreSQL transaction to this lease. No request is sent:
     /// the server checks the lease when you run [`Tie::SQL`].
     ///
     /// # Errors

@@ -222,11 +222,7 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
             .acquire()
             .await?;
         let tie = guard.lease().tie()?;
-        let run_tie = async || {
-            database
-                .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
-                .await
-        };
+        let run_tie = async || database.query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)]).await;
         let ties_first = fastrand::bool();
         database
             .batch_execute(&format!("BEGIN ISOLATION LEVEL {level}"))
@@ -241,7 +237,10 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
             "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1"
         };
         database
-            .query_typed(insert, &[(&counter, Type::TEXT), (&tie.fence(), Type::INT8)])
+            .query_typed(
+                insert,
+                &[(&counter, Type::TEXT), (&i64::from(guard.fence()), Type::INT8)],
+            )
             .await?;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..60))).await;
         if stalls {

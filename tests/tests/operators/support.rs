@@ -93,7 +93,7 @@ pub(crate) async fn tied_transaction(url: &str, lease: &Lease) -> (Client, i32) 
     client.batch_execute("BEGIN").await.unwrap();
     let tie = lease.tie().unwrap();
     client
-        .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
+        .query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)])
         .await
         .unwrap();
     let row = client.query_typed_one("SELECT pg_backend_pid()", &[]).await.unwrap();

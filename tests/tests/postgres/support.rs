@@ -66,7 +66,7 @@ pub(crate) async fn tie(transaction: &Client, lease: &Lease) -> Result<(), Error
 
 pub(crate) async fn run_tie(transaction: &Client, tie: &Tie) -> Result<(), Error> {
     transaction
-        .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
+        .query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)])
         .await
         .map(drop)
 }

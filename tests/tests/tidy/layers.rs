@@ -40,6 +40,7 @@ const VALUES: &[&str] = &[
     "options",
     "telemetry",
     "error",
+    "response",
     "encoding",
     "cached_result",
     "holder",

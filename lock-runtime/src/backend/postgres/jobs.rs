@@ -220,7 +220,7 @@ mod tests {
 
     async fn fixture() -> StoreFixture {
         let database = TestDatabase::recycled();
-        let backend = PostgresBackend::new(&database.url(), &BackendSettings::default()).unwrap();
+        let backend = PostgresBackend::new(&database.url(), None, &BackendSettings::default()).unwrap();
         let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
         backend.releases().start(&background);
         StoreFixture::new(Arc::new(backend), (background, database))

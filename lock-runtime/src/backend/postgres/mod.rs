@@ -17,6 +17,8 @@ pub(crate) mod lock_requests;
 mod parameters;
 mod password_file;
 pub(crate) mod schema;
+#[cfg(feature = "sqlx")]
+pub(crate) mod sqlx_pool;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +37,7 @@ use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
+use crate::backend::net::credentials::Credentials;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
@@ -124,7 +127,12 @@ impl Database {
 }
 
 impl PostgresBackend {
-    pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
+    /// `credentials` are for the servers of `url`, unless `settings` has its own.
+    pub(crate) fn new(
+        url: &str,
+        credentials: Option<Credentials>,
+        settings: &BackendSettings,
+    ) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
             let reason = "this option applies only to Redis; remove it; to wait for replicas, set `synchronous_standby_names` on the PostgreSQL server";
@@ -135,7 +143,10 @@ impl PostgresBackend {
             return Err(invalid_option("namespace", reason));
         }
         let parse = |url| Endpoint::parse(url, settings);
-        let endpoints = parse(url)?;
+        let mut endpoints = parse(url)?;
+        for endpoint in &mut endpoints {
+            endpoint.credentials = endpoint.credentials.take().or(credentials.clone());
+        }
         let direct = settings.notifications_url.as_deref().map(parse).transpose();
         let connector = Arc::new(Connector {
             endpoints,

@@ -19,7 +19,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The schema version, which `sql/tables.sql` writes to the table `version`.
-const VERSION: i32 = 9;
+const VERSION: i32 = 10;
 
 /// The start of the error message that is returned if the database role may not install [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";

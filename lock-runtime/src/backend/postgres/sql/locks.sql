@@ -52,13 +52,14 @@ END $$;
 
 -- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the
 -- holder's rows and take over its locks. The rows are locked FOR KEY SHARE, which still allows
--- renewals. `locks` is the JSON object {names}, or {names, result, result_ms} to also cache a
+-- renewals. `lease` is the JSON object {names, fence}, with {result, result_ms} to also cache a
 -- result.
-CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint)
+CREATE OR REPLACE FUNCTION distributed_lock.tie(lease text)
 RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
-  request jsonb := locks;
+  request jsonb := lease;
+  lease_fence bigint := request->'fence';
   lock_name text;
   lease_ms bigint;
   lease_token uuid;
@@ -66,8 +67,10 @@ DECLARE
   ties bigint := coalesce(nullif(current_setting('distributed_lock.ties', true), ''), '0');
 BEGIN
   FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
+    -- A transaction that is already tied may commit after a release, and so may its result.
     SELECT ttl_ms, token INTO lease_ms, lease_token FROM distributed_lock.holder
-    WHERE name || '' = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
+    WHERE name || '' = lock_name AND fence = lease_fence
+      AND (NOT is_released OR (ties > 0 AND request ? 'result')) FOR KEY SHARE;
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
@@ -85,7 +88,7 @@ BEGIN
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
-      RAISE 'the call with fencing token % has already cached another result; call `with_result` only once, in the last transaction of the body',
+      RAISE 'the call with fencing token % has already cached another result; store the result only once, in the last transaction of the body',
         lease_fence USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
@@ -452,7 +455,12 @@ BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
     UPDATE waiter SET until = clock + ttl
     WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
-    PERFORM notify_waiters(lock_name);
+    IF EXISTS (SELECT FROM memo WHERE kind = 'result' AND key = lock_name AND until > clock) THEN
+      -- Wake all waiters, so that they read the result now instead of one after the other.
+      PERFORM notify('waiter ' || token) FROM waiters(lock_name);
+    ELSE
+      PERFORM notify_waiters(lock_name);
+    END IF;
   END IF;
   IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
     PERFORM notify('lock ' || lock_name);
@@ -608,10 +616,10 @@ BEGIN
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;
-  -- Wake all waiters, so that they read the result now instead of acquiring the lock one by one.
-  PERFORM notify('waiter ' || token) FROM waiters(lock_name);
   IF request->>'keep_ms' IS NOT NULL THEN
     PERFORM release(request, clock);
+  ELSE
+    PERFORM notify('waiter ' || token) FROM waiters(lock_name);
   END IF;
   RETURN 'true';
 END $$;

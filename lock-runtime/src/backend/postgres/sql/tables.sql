@@ -1,4 +1,4 @@
--- The schema of lock-runtime, version 9. Run all of it in one transaction. You can run it again,
+-- The schema of lock-runtime, version 10. Run all of it in one transaction. You can run it again,
 -- also while locks are held.
 DO $$
 BEGIN
@@ -11,7 +11,7 @@ BEGIN
   -- `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
     oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 9) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 10) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
@@ -134,6 +134,6 @@ BEGIN
   END IF;
 
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (9, 9);
+  INSERT INTO distributed_lock.version VALUES (10, 10);
 END $$;
 

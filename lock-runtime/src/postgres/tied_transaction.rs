@@ -1,0 +1,302 @@
+//! `TiedTransaction`: an sqlx transaction that is tied to the lease of the enclosing body.
+
+use std::fmt::{self, Write};
+use std::ops::{Deref, DerefMut};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+use sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
+use tokio::runtime::Handle;
+
+use super::Tie;
+use crate::backend::BoxFuture;
+use crate::error::LockError;
+#[cfg(feature = "queue")]
+use crate::queue::{Queued, Ticket, prepared_job::PreparedJob};
+
+/// The SQLSTATEs for a schema and a function that do not exist.
+const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
+
+/// An sqlx transaction that commits only if no other holder has taken over the lock, however long
+/// this process is paused. The locks must be in the same database as your data: see
+/// [`LockManagerBuilder::sqlx_pool`](crate::LockManagerBuilder::sqlx_pool).
+///
+/// Begin it inside a locked body. It dereferences to [`PgConnection`], so queries run on
+/// `&mut *tx`. Dropping it rolls back.
+///
+/// ```no_run
+/// use lock_runtime::{distributed_lock, postgres::TiedTransaction};
+/// # type Error = Box<dyn std::error::Error + Send + Sync>;
+///
+/// #[distributed_lock(key = "payment:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+/// async fn pay(pool: &sqlx::PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
+///     let mut tx = TiedTransaction::begin(pool).await?;
+///     let book = sqlx::query_scalar("INSERT INTO bookings (customer, cents) VALUES ($1, $2) RETURNING receipt");
+///     let receipt: i64 = book.bind(customer).bind(cents).fetch_one(&mut *tx).await?;
+///     Ok(tx.commit_with(receipt).await?)
+/// }
+/// ```
+///
+/// The lock stays held until the transaction ends. If the transaction is idle for one ttl, the
+/// server closes its connection. [`guide::transactions`](crate::guide::transactions) has more.
+///
+/// # Errors
+///
+/// All methods return [`sqlx::Error`]. An error of this library is an [`Error::Configuration`]
+/// whose `source()` is a [`LockError`].
+///
+/// # Cancel safety
+///
+/// If [`begin`](Self::begin) is dropped, the transaction is rolled back. A commit that has started
+/// continues in a task of the current tokio runtime. If a lost lease stops the body during a
+/// commit, the locked call waits up to 5 s for it.
+#[must_use = "a transaction is rolled back when it is dropped"]
+pub struct TiedTransaction {
+    transaction: Transaction<'static, Postgres>,
+    tie: Tie,
+}
+
+impl TiedTransaction {
+    /// Begins a transaction and ties it to the lease of the innermost locked body, in one round
+    /// trip.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`PgPool::begin`], or one with this source:
+    ///
+    /// - [`LockError::Lost`] if the lease is lost.
+    /// - [`LockError::InvalidOption`] outside a locked body, or if the locks are in another
+    ///   database.
+    /// - [`LockError::Unsupported`] if the locks are not in PostgreSQL.
+    pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
+        let (tie, pool) = (Tie::current().map_err(ours)?, pool.clone());
+        // The statements of one message share a transaction, which a later `BEGIN` keeps open. In
+        // this order, a failed tie leaves no aborted transaction behind, which sqlx 0.8 would
+        // return to the pool. It would do the same with an open one if it were cancelled.
+        let sql = QueryBuilder::<Postgres>::new(bind(Tie::SQL, tie.value()) + "; BEGIN").into_sql();
+        match FinishOnDrop::new(async move { pool.begin_with(sql).await }).await {
+            Ok(transaction) => Ok(Self { transaction, tie }),
+            Err(error) => Err(explain(error, &tie).await),
+        }
+    }
+
+    /// Ties a transaction that you have begun, for example with another isolation level. Call it
+    /// before the transaction's first read.
+    ///
+    /// ```no_run
+    /// # use lock_runtime::postgres::TiedTransaction;
+    /// # async fn body(pool: &sqlx::PgPool) -> sqlx::Result<()> {
+    /// let tx = TiedTransaction::tie(pool.begin_with("BEGIN ISOLATION LEVEL SERIALIZABLE").await?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for [`begin`](Self::begin). The transaction is then rolled back.
+    pub async fn tie(mut transaction: Transaction<'static, Postgres>) -> Result<Self, Error> {
+        let tie = Tie::current().map_err(ours)?;
+        match execute(&mut transaction, bind(Tie::SQL, tie.value())).await {
+            Ok(()) => Ok(Self { transaction, tie }),
+            Err(error) => Err(explain(error, &tie).await),
+        }
+    }
+
+    /// Enqueues a job that runs if and only if this transaction commits. Pass the future of a
+    /// function with `on_conflict = "queue"`, as in `tx.enqueue(send_mail(id)).await?`, or a
+    /// [`PreparedJob`].
+    ///
+    /// # Errors
+    ///
+    /// An error of the database, or one of [`PreparedJob::new`] as the source.
+    #[cfg(feature = "queue")]
+    pub async fn enqueue(&mut self, job: impl IntoJob) -> Result<Ticket, Error> {
+        let job = job.into_job().map_err(ours)?;
+        execute(&mut self.transaction, bind(PreparedJob::SQL, job.value())).await?;
+        Ok(job.ticket())
+    }
+
+    /// Commits the transaction.
+    ///
+    /// # Errors
+    ///
+    /// An error of the database. Unlike sqlx's `commit`, this also fails if an earlier statement
+    /// has aborted the transaction. After an I/O error, the commit may or may not have happened.
+    pub async fn commit(self) -> Result<(), Error> {
+        // `COMMIT` alone would roll an aborted transaction back, and report success.
+        self.finish("SELECT".to_owned(), None).await
+    }
+
+    /// Commits the transaction together with the result of a function with `once`, and returns
+    /// `value`, which is the `T` that the function returns in `Ok`.
+    ///
+    /// Later calls with this key get `value`, whatever the body does afterwards. So does this call
+    /// if a lost lease stops its body, and no `compensate` runs.
+    ///
+    /// The encoded value is part of the SQL text, so it appears wherever statements are logged.
+    ///
+    /// # Errors
+    ///
+    /// As for [`commit`](Self::commit), or with [`LockError::InvalidOption`] as the source if the
+    /// function has no `once`, or if `value` cannot be read as its `T`. The transaction is then
+    /// rolled back.
+    pub async fn commit_with<T: Serialize>(self, value: T) -> Result<T, Error> {
+        let (tie, encoded) = self.tie.encode_result("commit_with", &value).map_err(ours)?;
+        self.finish(bind(Tie::SQL, tie.value()), Some(encoded)).await?;
+        Ok(value)
+    }
+
+    /// Rolls the transaction back.
+    ///
+    /// # Errors
+    ///
+    /// An error of the connection. The server then rolls back, too.
+    pub async fn rollback(self) -> Result<(), Error> {
+        self.transaction.rollback().await
+    }
+
+    /// Runs `last` and commits, in one round trip.
+    async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
+        let Self { mut transaction, tie } = self;
+        let in_flight = tie.lease.inner().begin_commit();
+        FinishOnDrop::new(async move {
+            execute(&mut transaction, last + "; COMMIT AND CHAIN").await?;
+            if let (Some(value), Some(pending)) = (result, tie.lease.inner().result.get()) {
+                pending.committed.get_or_init(|| value);
+            }
+            drop(in_flight);
+            // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. A drop would
+            // end it too, but count as a rollback in the server's statistics.
+            spawn(transaction.commit());
+            Ok(())
+        })
+        .await
+    }
+}
+
+impl Deref for TiedTransaction {
+    type Target = PgConnection;
+
+    fn deref(&self) -> &PgConnection {
+        &self.transaction
+    }
+}
+
+impl DerefMut for TiedTransaction {
+    fn deref_mut(&mut self) -> &mut PgConnection {
+        &mut self.transaction
+    }
+}
+
+impl fmt::Debug for TiedTransaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TiedTransaction").field(&self.tie.lease).finish()
+    }
+}
+
+/// What [`TiedTransaction::enqueue`] accepts: the future of a function with
+/// `on_conflict = "queue"`, or a [`PreparedJob`].
+#[cfg(feature = "queue")]
+pub trait IntoJob {
+    #[doc(hidden)]
+    fn into_job(self) -> Result<PreparedJob, LockError>;
+}
+
+#[cfg(feature = "queue")]
+impl<F: Future<Output = Result<T, E>>, T: Queued, E> IntoJob for F {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        PreparedJob::new(self)
+    }
+}
+
+#[cfg(feature = "queue")]
+impl IntoJob for PreparedJob {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        Ok(self)
+    }
+}
+
+#[cfg(feature = "queue")]
+impl IntoJob for &PreparedJob {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        Ok(self.clone())
+    }
+}
+
+/// Puts `value` in the place of `$1`, because a message with several statements has no parameters.
+/// It is written in hexadecimal, so that no key, result or server setting can change the SQL.
+fn bind(sql: &str, value: &str) -> String {
+    let mut hex = String::with_capacity(value.len() * 2);
+    for byte in value.bytes() {
+        // Writing to a `String` cannot fail.
+        let _ = write!(hex, "{byte:02x}");
+    }
+    sql.replace("$1", &format!("convert_from(decode('{hex}', 'hex'), 'UTF8')"))
+}
+
+async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error> {
+    // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right one.
+    let sql = QueryBuilder::<Postgres>::new(sql);
+    connection.execute(sql.sql()).await.map(drop)
+}
+
+fn ours(error: LockError) -> Error {
+    Error::Configuration(error.into())
+}
+
+/// Tells a lost lease from a pool for another database, which has no such lease either.
+async fn explain(error: Error, tie: &Tie) -> Error {
+    let code = error.as_database_error().and_then(|error| error.code());
+    if !code.is_some_and(|code| code == Tie::LOST || NO_SCHEMA.contains(&&*code)) {
+        return error;
+    }
+    match tie.lease.extend().await {
+        Ok(()) => ours(LockError::invalid_option(
+            Some(tie.lease.key()),
+            "tie",
+            "the transaction is in another database than the locks; create the manager with `LockManager::builder().sqlx_pool(&pool)`",
+        )),
+        Err(lost) if lost.is_lost() => ours(lost),
+        Err(_) => error,
+    }
+}
+
+/// Without a runtime, `future` is dropped.
+fn spawn<T>(future: impl Future<Output = T> + Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(async { drop(future.await) });
+    }
+}
+
+/// Polls a future in place, and moves it to a task if it is dropped before its end.
+struct FinishOnDrop<T: 'static>(Option<BoxFuture<'static, T>>);
+
+impl<T> FinishOnDrop<T> {
+    fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
+        Self(Some(Box::pin(future)))
+    }
+}
+
+impl<T> Future for FinishOnDrop<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        // Taken out, so that a future that panics is not polled again.
+        let Some(mut future) = self.0.take() else {
+            return Poll::Pending;
+        };
+        let output = future.as_mut().poll(context);
+        self.0 = output.is_pending().then_some(future);
+        output
+    }
+}
+
+impl<T> Drop for FinishOnDrop<T> {
+    fn drop(&mut self) {
+        if let Some(future) = self.0.take() {
+            spawn(future);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! How a [`LockError`] becomes an HTTP response or a gRPC status.
+
+use std::time::Duration;
+
+use crate::error::LockError;
+
+/// What a client may know about an error.
+#[derive(Clone, Copy)]
+enum Kind {
+    Conflict,
+    Unavailable,
+    InvalidKey,
+    #[cfg(feature = "once")]
+    Mismatch,
+    Internal,
+}
+
+impl LockError {
+    /// Returns the HTTP status code for this error. With the features `axum`, `actix-web` and
+    /// `tonic`, a handler can return the error itself: see
+    /// [`guide::web_services`](crate::guide::web_services).
+    ///
+    /// | error | HTTP | gRPC | [`retry_after`](Self::retry_after) |
+    /// | --- | --- | --- | --- |
+    /// | [`is_conflict`](Self::is_conflict) | 409 | `ABORTED` | 1 s |
+    /// | [`is_unavailable`](Self::is_unavailable), `QueueFull` | 503 | `UNAVAILABLE` | 1 s |
+    /// | [`InvalidKey`](Self::InvalidKey) | 400 | `INVALID_ARGUMENT` | none |
+    /// | `ResultMismatch` | 422 | `INVALID_ARGUMENT` | none |
+    /// | [`is_lost`](Self::is_lost), and all others | 500 | `INTERNAL` | none |
+    ///
+    /// ```
+    /// assert_eq!(lock_runtime::LockError::conflict("order:42").http_status(), 409);
+    /// ```
+    #[must_use]
+    pub fn http_status(&self) -> u16 {
+        match self.kind() {
+            Kind::Conflict => 409,
+            Kind::Unavailable => 503,
+            Kind::InvalidKey => 400,
+            #[cfg(feature = "once")]
+            Kind::Mismatch => 422,
+            Kind::Internal => 500,
+        }
+    }
+
+    /// Returns how long a client should wait before it repeats its request, for the header
+    /// `Retry-After`. Returns `None` if a repeat cannot succeed, or if the body may have partly run.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, LostReason};
+    ///
+    /// assert!(LockError::conflict("order:42").retry_after().is_some());
+    /// assert!(LockError::lost("order:42", LostReason::Expired).retry_after().is_none());
+    /// ```
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        // Nobody knows when a holder will finish or a server return. This is the header's smallest
+        // delay.
+        matches!(self.kind(), Kind::Conflict | Kind::Unavailable).then_some(Duration::from_secs(1))
+    }
+
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Conflict { .. } => Kind::Conflict,
+            Self::Unavailable { .. } | Self::ShutDown { .. } => Kind::Unavailable,
+            #[cfg(feature = "queue")]
+            Self::QueueFull { .. } => Kind::Unavailable,
+            Self::InvalidKey { .. } => Kind::InvalidKey,
+            #[cfg(feature = "once")]
+            Self::ResultMismatch { .. } => Kind::Mismatch,
+            _ => Kind::Internal,
+        }
+    }
+
+    /// Returns a text for the client that names no key and no holder, and logs an internal error.
+    #[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
+    fn report(&self) -> &'static str {
+        match self.kind() {
+            Kind::Conflict => "another request is in progress",
+            Kind::Unavailable => "service unavailable",
+            Kind::InvalidKey => "an identifier in the request is too long or invalid",
+            #[cfg(feature = "once")]
+            Kind::Mismatch => "the idempotency key was used for a different request",
+            Kind::Internal => {
+                let error = crate::error::with_sources(self);
+                tracing::error!(error, "a request has failed with a lock error");
+                "internal server error"
+            }
+        }
+    }
+}
+
+#[cfg(feature = "axum")]
+impl axum_core::response::IntoResponse for LockError {
+    fn into_response(self) -> axum_core::response::Response {
+        let status = http::StatusCode::from_u16(self.http_status()).unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, self.report()).into_response();
+        if let Some(delay) = self.retry_after() {
+            response
+                .headers_mut()
+                .insert(http::header::RETRY_AFTER, delay.as_secs().into());
+        }
+        response
+    }
+}
+
+#[cfg(feature = "actix-web")]
+impl actix_web::ResponseError for LockError {
+    fn status_code(&self) -> actix_web::http::StatusCode {
+        use actix_web::http::StatusCode;
+        StatusCode::from_u16(self.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
+    fn error_response(&self) -> actix_web::HttpResponse {
+        use actix_web::http::header::{ContentType, RETRY_AFTER};
+        let mut response = actix_web::HttpResponse::build(self.status_code());
+        if let Some(delay) = self.retry_after() {
+            response.insert_header((RETRY_AFTER, delay.as_secs()));
+        }
+        response.insert_header(ContentType::plaintext()).body(self.report())
+    }
+}
+
+#[cfg(feature = "tonic")]
+impl From<LockError> for tonic::Status {
+    fn from(error: LockError) -> Self {
+        let code = match error.kind() {
+            Kind::Conflict => tonic::Code::Aborted,
+            Kind::Unavailable => tonic::Code::Unavailable,
+            Kind::InvalidKey => tonic::Code::InvalidArgument,
+            #[cfg(feature = "once")]
+            Kind::Mismatch => tonic::Code::InvalidArgument,
+            Kind::Internal => tonic::Code::Internal,
+        };
+        let mut status = Self::new(code, error.report());
+        if let Some(delay) = error.retry_after() {
+            status.metadata_mut().insert("retry-after", delay.as_secs().into());
+        }
+        status
+    }
+}
