@@ -6,7 +6,7 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{bench, changes, dependencies, instructions, kubernetes, packages, programs, readme, test};
+use crate::{accounts, bench, changes, dependencies, instructions, kubernetes, packages, programs, readme, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -69,7 +69,7 @@ const KUBERNETES: &[&str] = &[
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 26] = [
+const STEPS: [Step; 29] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, |shell| clippy_with(shell, "")),
@@ -81,6 +81,7 @@ const STEPS: [Step; 26] = [
     ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
     ("models", When::Changed(&["tests/models"]), models),
     ("simulation", When::Changed(SIMULATED), simulation),
+    ("accounts", When::Changed(PAYMENTS), accounts::test),
     ("payments", When::Changed(PAYMENTS), |shell| {
         programs::payments(shell, 300)
     }),
@@ -91,7 +92,9 @@ const STEPS: [Step; 26] = [
     ("soak", When::Thorough, soak),
     ("pgbouncer", When::Thorough, test::behind_pgbouncer),
     ("aws-lc", When::Thorough, test::with_aws_lc),
-    ("accounts", When::Thorough, accounts),
+    ("lints of accounts", When::Thorough, accounts::lint),
+    ("sqlx 0.8", When::Thorough, accounts::test_with_old_sqlx),
+    ("oldest frameworks", When::Thorough, dependencies::oldest_frameworks),
     ("bench", When::Thorough, bench::check),
     ("instructions", When::Thorough, instructions::check),
     ("readme", When::Thorough, readme::check),
@@ -206,7 +209,10 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
     clippy_with(shell, "serde")?;
-    clippy_with(shell, "cron,metrics,postgres,tower")
+    clippy_with(shell, "axum,actix-web,tonic")?;
+    clippy_with(shell, "sqlx")?;
+    clippy_with(shell, "cron,metrics,queue,sqlx,tonic")?;
+    shell.run(&mut shell.cargo("test --doc --package lock-runtime --features sqlx -- sqlx Tied".split(' ')))
 }
 
 fn postgres_alone(shell: &Shell) -> Result<()> {
@@ -252,25 +258,6 @@ fn simulation_tests(shell: &Shell) -> Result<()> {
 fn soak(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
     shell.run(&mut shell.cargo("run --package lock-chaos -- soak --calls 20000 --keys 500".split(' ')))
-}
-
-/// The example with sqlx and diesel-async. It is a workspace of its own.
-fn accounts(shell: &Shell) -> Result<()> {
-    packages::missing(shell, packages::POSTGRES).provide(shell)?;
-    // `#[sqlx::test]` takes its server from the environment, and creates a database for each test.
-    let server = lock_test_postgres::PostgresServer::start();
-    server.sql("ALTER ROLE shop CREATEDB");
-    for task in [
-        "fmt --check",
-        "clippy --locked --all-targets -- -D warnings",
-        "test --locked",
-    ] {
-        let mut command = shell.cargo(task.split(' '));
-        command.current_dir(shell.root().join("examples/accounts"));
-        command.env("DATABASE_URL", server.url());
-        shell.run(command.env("CARGO_TARGET_DIR", shell.target()))?;
-    }
-    Ok(())
 }
 
 /// The libraries as crates.io would get them, built from there. A change that is not committed yet

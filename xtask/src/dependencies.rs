@@ -13,12 +13,14 @@ use crate::shell::Shell;
 const MEMBERS: &str =
     r#"members = ["lock-macros", "lock-runtime", "tests/consumers/hostile-2021", "tests/consumers/hostile-2024"]"#;
 
+const FEATURES: &str = "lock-runtime/tls-ring,lock-runtime/postgres,lock-runtime/cron";
+
 /// What `cargo add lock-runtime` gives today.
 ///
 /// # Errors
 /// When clippy has something to say.
 pub(crate) fn newest(shell: &Shell) -> Result<()> {
-    check(shell, "newest", |update| update)
+    check(shell, "newest", FEATURES, |update| update)
 }
 
 /// The lower bounds in Cargo.toml. What only our dependencies depend on is as new as it can be.
@@ -26,13 +28,24 @@ pub(crate) fn newest(shell: &Shell) -> Result<()> {
 /// # Errors
 /// When a bound is lower than what a dependency or our code needs.
 pub(crate) fn oldest(shell: &Shell) -> Result<()> {
-    // The stable cargo refuses `-Z` without it. The build must not see it: some crates then use the
-    // compiler's unstable features.
-    check(shell, "oldest", |update| {
-        update
-            .env("RUSTC_BOOTSTRAP", "1")
-            .args(["-Z", "direct-minimal-versions"])
-    })
+    check(shell, "oldest", FEATURES, minimal)
+}
+
+/// The same for the features whose dependencies take minutes to check.
+///
+/// # Errors
+/// As for [`oldest`].
+pub(crate) fn oldest_frameworks(shell: &Shell) -> Result<()> {
+    let features = "lock-runtime/sqlx,lock-runtime/axum,lock-runtime/actix-web,lock-runtime/tonic,lock-runtime/metrics";
+    check(shell, "oldest", features, minimal)
+}
+
+/// The stable cargo refuses `-Z` without this variable. The build must not see it: some crates then
+/// use the compiler's unstable features.
+fn minimal(update: &mut Command) -> &mut Command {
+    update
+        .env("RUSTC_BOOTSTRAP", "1")
+        .args(["-Z", "direct-minimal-versions"])
 }
 
 /// `lock-kubernetes` with the newest kube, which needs a newer Rust than Cargo.lock allows.
@@ -51,7 +64,7 @@ pub(crate) fn newest_kube(shell: &Shell) -> Result<()> {
 }
 
 /// Works on a copy: neither the user's lock file nor what is built from it may change.
-fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Command) -> Result<()> {
+fn check(shell: &Shell, name: &str, features: &str, choose: impl FnOnce(&mut Command) -> &mut Command) -> Result<()> {
     let copy = shell.target().join("dependencies").join(name);
     copy_sources(shell, &copy, MEMBERS)?;
     let cargo = |arguments: &[&str]| {
@@ -72,7 +85,7 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
         "clippy",
         "--workspace",
         "--features",
-        "lock-runtime/tls-ring,lock-runtime/postgres,lock-runtime/cron",
+        features,
         "--",
         "-D",
         "warnings",

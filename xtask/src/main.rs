@@ -1,5 +1,6 @@
 //! `cargo xtask …`: the only entry point for development tasks.
 
+mod accounts;
 mod bench;
 mod changes;
 mod ci;

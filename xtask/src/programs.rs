@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 
 use crate::shell::Shell;
-use crate::{packages, test};
+use crate::{accounts, packages, test};
 
 /// The deterministic simulation: many seeds, so it is built for speed.
 ///
@@ -37,9 +37,8 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
 /// When a server is missing, or a payment is not booked exactly once.
 pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
-    let mut build = shell.cargo(["build", "--locked", "--bin", "payments"]);
-    build.current_dir(shell.root().join("examples/accounts"));
-    shell.run(build.env("CARGO_TARGET_DIR", shell.target()))?;
+    // With the tests, so that both have the same features and are built once.
+    shell.run(&mut accounts::cargo(shell, "test --locked --no-run --quiet"))?;
     // The clients mostly wait, so the program that the tests have built is fast enough.
     test::build(shell)?;
     let programs = shell.target().join("debug");
@@ -47,7 +46,7 @@ pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     shell.run(
         clients
             .arg("payments")
-            .arg(programs.join("payments"))
+            .arg(programs.join("chaos-service"))
             .arg(count.to_string()),
     )
 }

@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use lock_runtime::postgres::Tie;
+use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock};
 use sqlx::PgPool;
 
@@ -27,15 +28,7 @@ enum BankError {
 /// The function then returns the result of the commit.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
 async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
-    let mut tx = pool.begin().await?;
-    // Tie the transaction before the first read, so that the read sees what every earlier holder
-    // has committed.
-    let tie = Tie::current()?;
-    sqlx::query(Tie::SQL)
-        .bind(tie.locks())
-        .bind(tie.fence())
-        .execute(&mut *tx)
-        .await?;
+    let mut tx = TiedTransaction::begin(pool).await?;
     let read = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = $1");
     let balance: i64 = read.bind(from).fetch_one(&mut *tx).await?;
     if balance < amount {
@@ -56,25 +49,26 @@ async fn check_for_fraud(id: i64, balance: i64) {
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
+impl IntoResponse for BankError {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Overdrawn => (StatusCode::UNPROCESSABLE_ENTITY, format!("{self}\n")).into_response(),
+            Self::Lock(error) => error.into_response(),
+            Self::Database(sqlx::Error::RowNotFound) => StatusCode::NOT_FOUND.into_response(),
+            Self::Database(error) => {
+                eprintln!("{error}");
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+        }
+    }
+}
+
 async fn post_transfer(
     State(pool): State<PgPool>,
     Path((from, to, amount)): Path<(i64, i64, u32)>,
-) -> (StatusCode, String) {
-    let Err(error) = transfer(&pool, from, to, amount.into()).await else {
-        return (StatusCode::OK, "done\n".to_owned());
-    };
-    let status = match &error {
-        BankError::Overdrawn => StatusCode::UNPROCESSABLE_ENTITY,
-        BankError::Database(sqlx::Error::RowNotFound) => StatusCode::NOT_FOUND,
-        // Nothing was written, so the client can retry.
-        BankError::Database(sqlx::Error::Database(error)) if error.code().as_deref() == Some(Tie::LOST) => {
-            StatusCode::CONFLICT
-        }
-        BankError::Lock(error) if error.is_conflict() => StatusCode::CONFLICT,
-        BankError::Lock(error) if error.is_unavailable() => StatusCode::SERVICE_UNAVAILABLE,
-        BankError::Lock(_) | BankError::Database(_) => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    (status, format!("{error}\n"))
+) -> Result<&'static str, BankError> {
+    transfer(&pool, from, to, amount.into()).await?;
+    Ok("done\n")
 }
 
 #[distributed_lock(key = "migration", on_conflict = "retry")]
@@ -97,9 +91,9 @@ async fn record_total(pool: PgPool, tick: SystemTime) -> Result<(), sqlx::Error>
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url =
         std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user:password@host/database")?;
-    let locks = LockManager::connect(&url).await?;
-    locks.install()?;
     let pool = PgPool::connect(&url).await?;
+    let locks = LockManager::builder().sqlx_pool(&pool).connect().await?;
+    locks.install()?;
     migrate(&pool).await?;
 
     let (minute, job_pool) = (Duration::from_secs(60), pool.clone());

@@ -6,8 +6,7 @@ use lock_runtime::DefaultGuard;
 use super::*;
 
 async fn use_locks_in(pool: &PgPool) -> Result<DefaultGuard, LockError> {
-    let url = sqlx::ConnectOptions::to_url_lossy(&*pool.connect_options());
-    Ok(LockManager::connect(url).await?.set_default())
+    Ok(LockManager::builder().sqlx_pool(pool).connect().await?.set_default())
 }
 
 #[sqlx::test(migrations = false)]

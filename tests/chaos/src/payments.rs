@@ -1,4 +1,4 @@
-//! Sends payments to three replicas of `examples/accounts/src/bin/payments.rs`:
+//! Sends payments to three replicas of `examples/accounts/tests/chaos/service.rs`:
 //! `cargo xtask payments`.
 //!
 //! Clients hang up at random, and send each payment again until they have two receipts for it. The
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
@@ -27,7 +27,11 @@ const CLIENTS: usize = 48;
 const REQUEST_TIME_MS: u64 = 300;
 /// A payment without two receipts after this time is a failure.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(120);
-const KILL_INTERVAL: Duration = Duration::from_secs(1);
+const FAULT_INTERVAL: Duration = Duration::from_secs(1);
+/// Longer than the service's ttl.
+const PAUSE: Duration = Duration::from_millis(1_200);
+const BOOKINGS: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial, customer bigint, cents bigint,
+    replica text DEFAULT current_setting('application_name'), at timestamptz DEFAULT clock_timestamp())";
 /// Enough for the run without protections to fail.
 const CONTROL_PAYMENTS: u32 = 300;
 
@@ -41,7 +45,7 @@ pub(crate) struct Plan {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Setup {
-    /// With the layer and ties. Replicas are killed.
+    /// With a tied transaction alone. Replicas are killed, and paused until they lose their leases.
     Postgres,
     /// With the layer.
     Redis,
@@ -50,10 +54,12 @@ enum Setup {
 }
 
 /// # Errors
-/// When a payment is not booked exactly once, a repeat gets another receipt, or the run without
-/// protections does no harm.
+/// When a payment is not booked exactly once, a repeat gets another receipt, a request that has
+/// booked gets an error, or the run without protections does no harm.
 pub(crate) fn run(plan: &Plan) -> Result<()> {
-    println!("setup        payments  hang-ups  kills  booked twice  wrong receipts  seconds");
+    println!(
+        "setup        payments  hang-ups  kills  pauses  lost  booked twice  wrong receipts  booked but lost  seconds"
+    );
     for setup in [Setup::Postgres, Setup::Redis] {
         ensure!(
             run_one(plan, setup, plan.count)? == 0,
@@ -68,21 +74,20 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Prints a row. Returns the number of second bookings and wrong receipts.
+/// Prints a row. Returns the number of second bookings and wrong answers.
 fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
     let (database, redis) = (PostgresServer::start(), RedisServer::start());
+    database.sql(BOOKINGS);
     let links = [database.port(), redis.port()].map(|port| Proxy::with_rtt(port, RTT));
     let start = |addresses: &Clients, number: usize| -> Result<Piped> {
         let mut service = command(&plan.service);
-        service
-            .env("DATABASE_URL", database.url_at(links[0].port()))
-            .env("PORT", "0")
-            .env_remove("LOCK_URL");
-        match setup {
-            Setup::Postgres => &mut service,
-            Setup::Redis => service.env("LOCK_URL", links[1].url()),
-            Setup::Unprotected => service.env("UNPROTECTED", "1"),
-        };
+        let url = format!("{}?application_name={number}", database.url_at(links[0].port()));
+        service.env("DATABASE_URL", url).env("LOCK_URL", links[1].url());
+        service.arg(match setup {
+            Setup::Postgres => "tie",
+            Setup::Redis => "shield",
+            Setup::Unprotected => "nothing",
+        });
         let mut replica = Piped::spawn(service);
         let line = replica.line();
         let address = line.strip_prefix("listening on ").context("a replica did not start")?;
@@ -93,12 +98,19 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
     let mut replicas = (0..REPLICAS)
         .map(|number| start(&clients, number))
         .collect::<Result<Vec<_>>>()?;
-    let (started, mut kills) = (Instant::now(), 0);
+    let (started, mut kills, mut pauses) = (Instant::now(), 0, 0);
     let receipts = thread::scope(|scope| {
         let running: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| clients.pay_all(count))).collect();
         while setup == Setup::Postgres && clients.next.load(Ordering::Relaxed) < count {
-            sleep(KILL_INTERVAL);
+            sleep(FAULT_INTERVAL);
             let number = fastrand::usize(..REPLICAS);
+            if pauses == kills {
+                replicas[number].pause();
+                sleep(PAUSE);
+                replicas[number].resume();
+                pauses += 1;
+                continue;
+            }
             replicas[number].kill();
             replicas[number] = start(&clients, number)?;
             kills += 1;
@@ -109,7 +121,7 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
         ended.collect::<Result<Vec<_>>>()
     })?;
 
-    let rows = database.sql("SELECT payment, receipt FROM bookings");
+    let rows = database.sql("SELECT customer, receipt FROM bookings");
     let rows: Vec<_> = rows.lines().filter_map(|row| row.split_once('|')).collect();
     let booked: HashMap<_, _> = rows.iter().copied().collect();
     ensure!(
@@ -122,13 +134,23 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
         rows.len() - booked.len(),
         receipts.iter().flatten().filter(is_wrong).count(),
     );
+    let lost = clients.lost.lock().map_err(|_| anyhow!("a client panicked"))?;
+    let denied: usize = database
+        .sql(&format!(
+            "SELECT count(*) FROM bookings WHERE false{}",
+            lost.iter()
+                .map(|request| format!(" OR ({request})"))
+                .collect::<String>()
+        ))
+        .parse()?;
     println!(
-        "{:<12} {count:>8}  {:>8}  {kills:>5}  {twice:>12}  {wrong:>14}  {:>7}",
+        "{:<12} {count:>8}  {:>8}  {kills:>5}  {pauses:>6}  {:>4}  {twice:>12}  {wrong:>14}  {denied:>15}  {:>7}",
         format!("{setup:?}"),
         clients.hang_ups.load(Ordering::Relaxed),
+        lost.len(),
         started.elapsed().as_secs()
     );
-    Ok(twice + wrong)
+    Ok(twice + wrong + denied)
 }
 
 #[derive(Default)]
@@ -138,6 +160,8 @@ struct Clients {
     /// The next payment.
     next: AtomicU32,
     hang_ups: AtomicU32,
+    /// For each response with the status 500, an SQL condition for a booking by that request.
+    lost: Mutex<Vec<String>>,
 }
 
 impl Clients {
@@ -168,9 +192,16 @@ impl Clients {
 
     /// `None`: the client has hung up, the replica is dead, or it has answered with an error.
     fn send(&self, payment: u32) -> Option<String> {
-        let address = self.addresses.lock().ok()?[fastrand::usize(..REPLICAS)].clone();
+        let now = || {
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64()
+        };
+        let (replica, began) = (fastrand::usize(..REPLICAS), now());
+        let address = self.addresses.lock().ok()?[replica].clone();
         let mut stream = TcpStream::connect(address).ok()?;
-        let request = format!("POST /payments/{payment}/500 HTTP/1.1\r\nhost: bank\r\nconnection: close\r\n\r\n");
+        let request = format!("POST /payments/{payment} HTTP/1.1\r\nhost: bank\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
         let patience = match fastrand::bool() {
             true => Duration::from_millis(fastrand::u64(1..REQUEST_TIME_MS)),
@@ -186,6 +217,11 @@ impl Clients {
             return None;
         }
         let (head, receipt) = response.split_once("\r\n\r\n")?;
+        if head.starts_with("HTTP/1.1 500") {
+            let during = format!("extract(epoch FROM at) BETWEEN {began} AND {}", now());
+            let booking = format!("customer = {payment} AND replica = '{replica}' AND {during}");
+            self.lost.lock().ok()?.push(booking);
+        }
         (head.starts_with("HTTP/1.1 200") && !receipt.is_empty()).then(|| receipt.to_owned())
     }
 }

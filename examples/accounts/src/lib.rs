@@ -1,0 +1,48 @@
+//! Books each payment once, however often a client repeats it. The same function is served by three
+//! frameworks.
+
+pub mod with_actix;
+pub mod with_axum;
+pub mod with_tonic;
+
+use std::time::Duration;
+
+use lock_runtime::postgres::TiedTransaction;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use sqlx::{PgConnection, PgPool};
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+}
+
+/// Returns the number of the receipt. `id` is the client's idempotency key.
+#[distributed_lock(key = "payment:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+pub async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
+    let mut tx = TiedTransaction::begin(pool).await?;
+    let receipt = book(&mut tx, customer, cents).await?;
+    Ok(tx.commit_with(receipt).await?)
+}
+
+pub async fn book(db: &mut PgConnection, customer: i64, cents: i64) -> sqlx::Result<i64> {
+    let insert = sqlx::query_scalar("INSERT INTO bookings (customer, cents) VALUES ($1, $2) RETURNING receipt");
+    insert.bind(customer).bind(cents).fetch_one(db).await
+}
+
+pub const BOOKINGS: &str =
+    "CREATE TABLE IF NOT EXISTS bookings (receipt bigserial PRIMARY KEY, customer bigint, cents bigint)";
+
+/// Ends when the service may stop: after SIGTERM, once no locked body runs any more.
+pub async fn shutdown(locks: LockManager) {
+    match signal(SignalKind::terminate()) {
+        Ok(mut sigterm) => drop(sigterm.recv().await),
+        Err(error) => tracing::error!(%error, "cannot listen for SIGTERM"),
+    }
+    // The load balancer needs a moment to notice.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    locks.shutdown(Duration::from_secs(20)).await;
+}

@@ -1,0 +1,55 @@
+//! The service that `cargo xtask payments` kills and pauses. Its argument says what protects a
+//! payment:
+//!
+//! - `tie`: the function `pay` alone.
+//! - `shield`: `ShieldLayer`, with the locks at `LOCK_URL`.
+//! - `nothing`: only `once`, which shows that the run can find a double booking.
+
+use std::env;
+use std::time::Duration;
+
+use accounts::{Error, book, pay};
+use axum::Router;
+use axum::extract::Path;
+use axum::routing::post;
+use lock_runtime::{LockManager, ShieldLayer, distributed_lock};
+use sqlx::PgPool;
+use sqlx::postgres::PgPoolOptions;
+
+#[distributed_lock(key = "payment:<customer>", on_conflict = "retry", once = "24h")]
+async fn pay_untied(pool: &PgPool, customer: i64) -> Result<i64, Error> {
+    let mut tx = pool.begin().await?;
+    let receipt = book(&mut tx, customer, 500).await?;
+    tx.commit().await?;
+    Ok(receipt)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let protection = env::args().nth(1).ok_or("write tie, shield or nothing")?;
+    let pool = PgPoolOptions::new().max_connections(20);
+    let pool = pool.connect(&env::var("DATABASE_URL")?).await?;
+    let builder = LockManager::builder();
+    let builder = match &*protection {
+        // Short, so that a short pause loses the leases.
+        "tie" => builder.sqlx_pool(&pool).default_ttl(Duration::from_secs(1)),
+        "shield" => builder.url(env::var("LOCK_URL")?),
+        _ => builder.sqlx_pool(&pool),
+    };
+    builder.connect().await?.install()?;
+    let is_tied = protection == "tie";
+    let handler = async move |Path(customer)| {
+        let receipt = match is_tied {
+            true => pay(&pool, customer, "first", 500).await,
+            false => pay_untied(&pool, customer).await,
+        };
+        receipt.map(|receipt| receipt.to_string())
+    };
+    let mut routes = Router::new().route("/payments/{customer}", post(handler));
+    if protection == "shield" {
+        routes = routes.layer(ShieldLayer::new());
+    }
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    println!("listening on {}", listener.local_addr()?);
+    Ok(axum::serve(listener, routes).await?)
+}

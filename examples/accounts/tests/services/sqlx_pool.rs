@@ -1,0 +1,81 @@
+//! `LockManagerBuilder::sqlx_pool` logs in as the pool does.
+
+use lock_runtime::{LockError, LockManager};
+use lock_test_postgres::PostgresServer;
+use lock_tests::Authority;
+use sqlx::PgPool;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use crate::support::*;
+
+async fn connect(options: PgConnectOptions) -> Result<LockManager, LockError> {
+    LockManager::builder()
+        .sqlx_pool(&PgPool::connect_lazy_with(options))
+        .connect()
+        .await
+}
+
+#[tokio::test]
+async fn certificates_come_from_files_or_from_pem() {
+    let (mut server, authority) = (PostgresServer::start(), Authority::new());
+    let (own, client) = (authority.identity(&["localhost"]), authority.identity(&["client"]));
+    server.write("server.crt", &own.certificate);
+    server.write("server.key", &own.key);
+    server.write("ca.crt", authority.pem());
+    server.write("postgresql.auto.conf", "ssl = on\nssl_ca_file = 'ca.crt'\n");
+    let rules = "local all all trust\nhostssl all all all trust clientcert=verify-ca\n";
+    server.write("pg_hba.conf", rules);
+    server.restart();
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name: &str, text: &str| {
+        std::fs::write(folder.path().join(name), text).unwrap();
+        folder.path().join(name)
+    };
+    let options: PgConnectOptions = server.url().parse().unwrap();
+    let options = options.host("localhost").ssl_mode(PgSslMode::VerifyFull);
+    let from_files = (options.clone().ssl_root_cert(file("root a+b.crt", authority.pem())))
+        .ssl_client_cert(file("client.crt", &client.certificate))
+        .ssl_client_key(file("client.key", &client.key));
+    connect(from_files.clone()).await.unwrap();
+    let from_pem = (options.ssl_root_cert_from_pem(authority.pem().into()))
+        .ssl_client_cert_from_pem(&client.certificate)
+        .ssl_client_key_from_pem(&client.key);
+    connect(from_pem).await.unwrap();
+    let distrusting = from_files.ssl_root_cert(file("other.crt", Authority::new().pem()));
+    let error = connect(distrusting).await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+}
+
+#[tokio::test]
+async fn socket_directory_works_as_host_and_as_socket() {
+    let server = PostgresServer::start();
+    let options: PgConnectOptions = server.url().parse().unwrap();
+    let directory = server.sql("SHOW unix_socket_directories");
+    connect(options.clone().host(&directory)).await.unwrap();
+    connect(options.host("unused.invalid").socket(&directory))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn manager_follows_rotated_password() {
+    let mut server = PostgresServer::start();
+    let set_password = |server: &PostgresServer, password: &str| {
+        server.sql(&format!(
+            "SET password_encryption = md5; ALTER ROLE \"a@b/c\" PASSWORD '{password}'"
+        ))
+    };
+    server.sql("CREATE ROLE \"a@b/c\" LOGIN IN ROLE shop");
+    set_password(&server, "first %41+:@");
+    server.write("pg_hba.conf", "local all all trust\nhost all all all md5\n");
+    server.restart();
+    let options: PgConnectOptions = server.url().parse().unwrap();
+    let options = options.username("a@b/c");
+    let pool = PgPool::connect_lazy_with(options.clone().password("first %41+:@"));
+    let locks = LockManager::builder().sqlx_pool(&pool).connect().await.unwrap();
+    set_password(&server, "second");
+    pool.set_connect_options(options.password("second"));
+    server.restart();
+    locks.lock("a").wait(SOON).run(async {}).await.unwrap();
+    assert_eq!(pool.size(), 0, "the manager has connections of its own");
+}

@@ -1,0 +1,314 @@
+//! `TiedTransaction`: commits, lost leases, cancellation and misuse.
+
+use std::error::Error as _;
+use std::time::{Duration, Instant};
+
+use accounts::{Error, book, pay};
+use lock_runtime::postgres::TiedTransaction;
+use lock_runtime::{LockError, LockManager, current, distributed_lock};
+use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_tests::{Proxy, eventually, poll_until, within};
+use sqlx::{Executor, PgPool};
+use tokio::sync::oneshot;
+
+use crate::support::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+#[track_caller]
+fn source<T: std::fmt::Debug>(result: &sqlx::Result<T>) -> &LockError {
+    let error = result.as_ref().unwrap_err();
+    error
+        .source()
+        .and_then(|source| source.downcast_ref())
+        .expect("the source is ours")
+}
+
+#[track_caller]
+fn assert_says(error: &LockError, text: &str) {
+    assert!(error.to_string().contains(text), "{error}");
+}
+
+/// Fails if the pool's only connection is still in a transaction, where `VACUUM` cannot run.
+async fn assert_idle(pool: &PgPool) {
+    pool.execute("VACUUM (SKIP_LOCKED) bookings").await.unwrap();
+}
+
+#[tokio::test]
+async fn repeated_payment_is_booked_once_also_behind_pgbouncer() {
+    let bank = Bank::open().await;
+    let pooler = PgBouncer::to(&bank.server);
+    let pooled = pool_for(&pooler.url()).await;
+    let _guard = bank.locks.set_default();
+    assert_eq!(pay(&pooled, 1, "a", 500).await.unwrap(), 1);
+    assert_eq!(pay(&bank.pool, 1, "a", 500).await.unwrap(), 1);
+    assert_eq!(pay(&bank.pool, 2, "a", 500).await.unwrap(), 2);
+    let other = pay(&bank.pool, 1, "a", 600).await;
+    assert!(matches!(other, Err(Error::Lock(LockError::ResultMismatch { .. }))));
+    assert_eq!(bank.receipts(), "1 2");
+    assert_idle(&bank.pool).await;
+}
+
+#[tokio::test]
+async fn payment_takes_four_round_trips() {
+    const RTT: Duration = Duration::from_millis(200);
+    let bank = Bank::open().await;
+    let proxy = Proxy::to_port(bank.server.port());
+    let pool = pool_for(&bank.server.url_at(proxy.port())).await;
+    let _guard = LockManager::builder()
+        .sqlx_pool(&pool)
+        .connect()
+        .await
+        .unwrap()
+        .set_default();
+    pay(&pool, 0, "prepares the INSERT", 500).await.unwrap();
+    proxy.set_rtt(RTT);
+    // A busy machine can only add time, so one quick payment is enough.
+    let mut customer = 0;
+    eventually("a payment takes less than five round trips", SOON * 3, async || {
+        drop(pool.acquire().await.unwrap());
+        eventually("the connection is back", SOON, async || pool.num_idle() == 1).await;
+        let began = Instant::now();
+        customer += 1;
+        pay(&pool, customer, "a", 500).await.unwrap();
+        began.elapsed() < RTT * 5
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn quotes_in_keys_and_results_stay_data() {
+    let bank = Bank::open().await;
+    bank.pool
+        .execute("SET standard_conforming_strings = off")
+        .await
+        .unwrap();
+    let text = "it's $1 \\' $$ \0 ü";
+    for _ in 0..2 {
+        let body = async {
+            TiedTransaction::begin(&bank.pool)
+                .await?
+                .commit_with(text.to_owned())
+                .await
+        };
+        assert_eq!(bank.locks.lock(text).run_once(HOUR, body).await.unwrap().unwrap(), text);
+    }
+    assert!(bank.locks.forget(text).await.unwrap());
+}
+
+#[distributed_lock(key = "slow", once = "1h", manager = bank.locks, compensate = compensate())]
+async fn pay_until_stopped(bank: &Bank, _alive: oneshot::Sender<()>) -> Result<i64, Error> {
+    let mut tx = TiedTransaction::begin(&bank.pool).await?;
+    let receipt = book(&mut tx, 1, 500).await?;
+    tx.commit_with(receipt).await?;
+    std::future::pending().await
+}
+
+async fn compensate() -> Result<i64, Error> {
+    Ok(-1)
+}
+
+#[tokio::test]
+async fn loss_during_commit_stops_body_and_returns_committed_value() {
+    let bank = Bank::open().await;
+    let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel());
+    let lose = async {
+        bank.until_blocked().await;
+        bank.locks.force_release("slow").await.unwrap();
+        stopped.await.unwrap_err();
+        drop(blocker);
+    };
+    let (paid, ()) = tokio::join!(pay_until_stopped(&bank, alive), lose);
+    assert_eq!(paid.unwrap(), 1);
+    assert_eq!(pay_until_stopped(&bank, oneshot::channel().0).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn commit_that_hangs_after_loss_is_awaited_for_five_seconds() {
+    let bank = Bank::open().await;
+    let (blocker, began) = (bank.block_commits().await, Instant::now());
+    let lose = async {
+        bank.until_blocked().await;
+        bank.locks.force_release("slow").await.unwrap();
+    };
+    let paying = within(SOON, "the call ends", pay_until_stopped(&bank, oneshot::channel().0));
+    assert_eq!(tokio::join!(paying, lose).0.unwrap(), -1);
+    assert!(began.elapsed() >= Duration::from_secs(5));
+    drop(blocker);
+    bank.until("SELECT count(*) = 1 FROM bookings").await;
+    assert_eq!(pay_until_stopped(&bank, oneshot::channel().0).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn commit_that_arrives_after_release_counts_for_run_once() {
+    let bank = Bank::open().await;
+    let proxy = Proxy::to_port(bank.server.port());
+    let pool = pool_for(&bank.server.url_at(proxy.port())).await;
+    let (committing, is_committing) = oneshot::channel();
+    let body = async {
+        let tx = TiedTransaction::begin(&pool).await?;
+        proxy.freeze();
+        committing.send(()).unwrap();
+        tx.commit_with(7).await
+    };
+    let lose = async {
+        is_committing.await.unwrap();
+        bank.locks.force_release("late").await.unwrap();
+        proxy.thaw();
+    };
+    let (paid, ()) = tokio::join!(bank.locks.lock("late").run_once(HOUR, body), lose);
+    assert_eq!(paid.unwrap().unwrap(), 7);
+}
+
+#[tokio::test]
+async fn loss_during_plain_commit_is_reported_after_the_commit() {
+    let bank = Bank::open().await;
+    let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel::<()>());
+    let body = async {
+        let (_alive, mut tx) = (alive, TiedTransaction::begin(&bank.pool).await?);
+        book(&mut tx, 1, 500).await?;
+        tx.commit().await
+    };
+    let call = async { (bank.locks.lock("plain").run(body).await, bank.receipts()) };
+    let lose = async {
+        bank.until_blocked().await;
+        bank.locks.force_release("plain").await.unwrap();
+        stopped.await.unwrap_err();
+        bank.until("SELECT NOT EXISTS (SELECT FROM distributed_lock.holder WHERE NOT is_released)")
+            .await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        drop(blocker);
+    };
+    let ((ended, receipts), ()) = tokio::join!(call, lose);
+    assert!(ended.unwrap_err().is_lost());
+    assert_eq!(receipts, "1");
+}
+
+#[tokio::test]
+async fn payment_dropped_at_each_await_is_booked_once() {
+    let bank = Bank::open().await;
+    let proxy = Proxy::with_rtt(bank.server.port(), Duration::from_millis(40));
+    let pool = pool_for(&bank.server.url_at(proxy.port())).await;
+    let _guard = LockManager::builder()
+        .sqlx_pool(&pool)
+        .connect()
+        .await
+        .unwrap()
+        .set_default();
+    for customer in 0..12 {
+        eventually("the connection is back", SOON, async || pool.num_idle() == 1).await;
+        let patience = Duration::from_millis(20) * customer.try_into().unwrap();
+        let first = tokio::time::timeout(patience, pay(&pool, customer, "a", 500)).await;
+        assert_idle(&pool).await;
+        let receipt = pay(&pool, customer, "a", 500).await.unwrap();
+        assert!(first.map_or(true, |first| first.unwrap() == receipt));
+    }
+    assert_eq!(bank.server.sql("SELECT count(*) FROM bookings"), "12");
+}
+
+#[tokio::test]
+async fn waiters_in_other_processes_are_all_notified_of_committed_result() {
+    let bank = Bank::open().await;
+    let blocker = bank.block_commits().await;
+    let mut listener = sqlx::postgres::PgListener::connect(&bank.server.url()).await.unwrap();
+    let _guard = bank.locks.set_default();
+    let wait = async {
+        bank.until_blocked().await;
+        let mut others = Vec::new();
+        for count in 1..=3 {
+            let locks = LockManager::connect(bank.server.url()).await.unwrap();
+            let mut call = Box::pin(locks.lock("payment:1:a").run_once(HOUR, async { Ok::<i64, ()>(0) }));
+            let waits = format!("SELECT count(*) = {count} FROM distributed_lock.waiter");
+            // The call is not polled afterwards, so only the release can notify the next one.
+            poll_until(&mut call, bank.until(&waits)).await;
+            others.push(call);
+        }
+        listener.listen("distributed_lock").await.unwrap();
+        drop(blocker);
+        for _ in &others {
+            within(SOON, "a notification", listener.recv()).await.unwrap();
+        }
+    };
+    tokio::join!(pay(&bank.pool, 1, "a", 500), wait).0.unwrap();
+}
+
+#[tokio::test]
+async fn begin_after_loss_fails_and_leaves_connection_usable() {
+    let bank = Bank::open().await;
+    let other = LockManager::connect(bank.server.url()).await.unwrap();
+    let body = async {
+        other.force_release("lost").await.unwrap();
+        assert!(source(&TiedTransaction::begin(&bank.pool).await).is_lost());
+        assert_idle(&bank.pool).await;
+        assert!(source(&TiedTransaction::tie(bank.pool.begin().await.unwrap()).await).is_lost());
+        assert!(current().unwrap().extend().await.unwrap_err().is_lost());
+    };
+    bank.locks.lock("lost").continue_when_lost().run(body).await.unwrap();
+    assert_idle(&bank.pool).await;
+}
+
+#[tokio::test]
+async fn begin_without_a_lease_in_this_database_is_an_error() {
+    let bank = Bank::open().await;
+    let begin = || TiedTransaction::begin(&bank.pool);
+    assert_says(source(&begin().await), "outside of a locked body");
+    let in_memory = LockManager::in_memory().lock("a").run(begin()).await.unwrap();
+    assert!(matches!(source(&in_memory), LockError::Unsupported { .. }));
+    let server = PostgresServer::start();
+    let (pool, text) = (pool_for(&server.url()).await, "another database than the locks");
+    let without_schema = bank.locks.lock("a").run(TiedTransaction::begin(&pool)).await.unwrap();
+    assert_says(source(&without_schema), text);
+    let elsewhere = LockManager::connect(server.url()).await.unwrap();
+    assert_says(source(&elsewhere.lock("a").run(begin()).await.unwrap()), text);
+    assert_idle(&bank.pool).await;
+}
+
+#[tokio::test]
+async fn failed_commit_rollback_and_drop_commit_nothing() {
+    let bank = Bank::open().await;
+    let booked = async || {
+        let mut tx = TiedTransaction::begin(&bank.pool).await.unwrap();
+        book(&mut tx, 1, 500).await.unwrap();
+        tx
+    };
+    let without_once = bank.locks.lock("a").run(async { booked().await.commit_with(1).await });
+    assert_says(source(&without_once.await.unwrap()), "no `once`");
+    let body = async {
+        assert_says(
+            source(&booked().await.commit_with("text").await),
+            "cannot be read as its type",
+        );
+        let mut aborted = booked().await;
+        aborted.execute("SELECT 1 / 0").await.unwrap_err();
+        aborted.commit().await.unwrap_err();
+        booked().await.rollback().await.unwrap();
+        drop(booked().await);
+        Err::<i64, ()>(())
+    };
+    bank.locks.lock("b").run_once(HOUR, body).await.unwrap().unwrap_err();
+    assert_idle(&bank.pool).await;
+    assert_eq!(bank.receipts(), "");
+    assert!(!bank.locks.forget("b").await.unwrap());
+}
+
+#[tokio::test]
+async fn tied_serializable_transaction_keeps_lock_until_commit() {
+    let bank = Bank::open().await;
+    let begun = bank
+        .pool
+        .begin_with("BEGIN ISOLATION LEVEL SERIALIZABLE")
+        .await
+        .unwrap();
+    let mut tx = bank
+        .locks
+        .lock("a")
+        .run(TiedTransaction::tie(begun))
+        .await
+        .unwrap()
+        .unwrap();
+    book(&mut tx, 1, 500).await.unwrap();
+    assert!(bank.locks.lock("a").try_acquire().await.unwrap().is_none());
+    tx.commit().await.unwrap();
+    assert!(bank.locks.lock("a").try_acquire().await.unwrap().is_some());
+    assert_eq!(bank.receipts(), "1");
+}

@@ -1,0 +1,149 @@
+//! The program `payments` with each framework, and clients that leave. The receipt 1 shows that the
+//! body ran only once, because each run takes a number.
+
+use std::time::Duration;
+
+use accounts::with_tonic::PayRequest;
+use accounts::with_tonic::payments_client::PaymentsClient;
+use lock_tests::process::{Piped, command};
+use lock_tests::{eventually, poll_until, within};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::{Code, Request};
+
+use crate::support::*;
+
+const FRAMEWORKS: [&str; 3] = ["axum", "actix-web", "tonic"];
+/// Time for a server to drop the handler of a client that has left.
+const NOTICE: Duration = Duration::from_millis(300);
+
+struct Replica {
+    process: Piped,
+    address: String,
+    is_grpc: bool,
+}
+
+impl Replica {
+    fn start(bank: &Bank, framework: &str) -> Self {
+        println!("{framework}");
+        let mut payments = command(env!("CARGO_BIN_EXE_payments"));
+        payments
+            .arg(framework)
+            .env("DATABASE_URL", bank.server.url())
+            .env("PORT", "0");
+        let mut process = Piped::spawn(payments);
+        Self {
+            address: process.line().replace("listening on ", ""),
+            process,
+            is_grpc: framework == "tonic",
+        }
+    }
+
+    /// Returns the receipt, or the HTTP status that the error has or corresponds to. Dropping the
+    /// future resets the connection or the stream.
+    async fn pay(&self, id: &str) -> Result<i64, u16> {
+        if self.is_grpc {
+            return self.pay_with_grpc(id, SOON).await;
+        }
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        stream.set_zero_linger().unwrap();
+        let head = format!("host: bank\r\nconnection: close\r\ncontent-length: 0\r\nidempotency-key: {id}");
+        let request = format!("POST /customers/1/payments/500 HTTP/1.1\r\n{head}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        match response[9..12].parse().unwrap() {
+            200 => Ok(response.rsplit('\n').next().unwrap().parse().unwrap()),
+            status => Err(status),
+        }
+    }
+
+    async fn pay_with_grpc(&self, id: &str, deadline: Duration) -> Result<i64, u16> {
+        let mut client = PaymentsClient::connect(format!("http://{}", self.address))
+            .await
+            .unwrap();
+        let (customer, id, cents) = (1, id.to_owned(), 500);
+        let mut request = Request::new(PayRequest { customer, id, cents });
+        request.set_timeout(deadline);
+        let reply = client.pay(request).await.map_err(|status| match status.code() {
+            Code::InvalidArgument => 400,
+            Code::Internal => 500,
+            Code::Unavailable => 503,
+            Code::Cancelled => 504,
+            _ => panic!("{status}"),
+        });
+        reply.map(|reply| reply.into_inner().receipt)
+    }
+
+    async fn until_stopped(&mut self) {
+        let has_stopped = async || self.process.ended().is_some_and(|status| status.success());
+        eventually("the replica stops", SOON, has_stopped).await;
+    }
+}
+
+#[tokio::test]
+async fn body_ends_after_client_disconnects() {
+    for framework in FRAMEWORKS {
+        let bank = Bank::open().await;
+        let (replica, blocker) = (Replica::start(&bank, framework), bank.block_inserts().await);
+        poll_until(replica.pay("a"), bank.until_blocked()).await;
+        tokio::time::sleep(NOTICE).await;
+        drop(blocker);
+        assert_eq!(replica.pay("a").await, Ok(1));
+        assert_eq!(replica.pay(&"a".repeat(1_100)).await, Err(400));
+        assert_eq!(replica.pay("").await, Err(400));
+    }
+}
+
+/// actix-web has no timeout for handlers.
+#[tokio::test]
+async fn body_ends_after_deadline() {
+    let bank = Bank::open().await;
+    let (axum, tonic) = (Replica::start(&bank, "axum"), Replica::start(&bank, "tonic"));
+    let blocker = bank.block_inserts().await;
+    let late = tokio::join!(axum.pay("a"), tonic.pay("b"), tonic.pay_with_grpc("c", SOON / 4));
+    assert_eq!(late, (Err(504), Err(504), Err(504)));
+    drop(blocker);
+    for id in ["a", "b", "c"] {
+        axum.pay(id).await.unwrap();
+    }
+    assert_eq!(bank.receipts(), "1 2 3");
+}
+
+#[tokio::test]
+async fn sigterm_refuses_waiting_requests_and_lets_abandoned_body_end() {
+    for framework in FRAMEWORKS {
+        let bank = Bank::open().await;
+        let (mut old, new) = (Replica::start(&bank, framework), Replica::start(&bank, framework));
+        let _held = bank.locks.lock("payment:1:held").acquire().await.unwrap();
+        let blocker = bank.block_inserts().await;
+        poll_until(old.pay("a"), bank.until_blocked()).await;
+        let terminate = async {
+            bank.until("SELECT count(*) = 1 FROM distributed_lock.waiter").await;
+            old.process.terminate();
+        };
+        assert_eq!(tokio::join!(old.pay("held"), terminate).0, Err(503));
+        tokio::time::sleep(NOTICE).await;
+        drop(blocker);
+        assert_eq!(new.pay("a").await, Ok(1));
+        old.until_stopped().await;
+    }
+}
+
+#[tokio::test]
+async fn lost_lease_is_not_reported_as_retryable() {
+    for framework in FRAMEWORKS {
+        let bank = Bank::open().await;
+        let (replica, _blocker) = (Replica::start(&bank, framework), bank.block_inserts().await);
+        let lose = async {
+            bank.until_blocked().await;
+            bank.locks.force_release("payment:1:a").await.unwrap();
+            // A manager that reconnects checks its leases at once.
+            let sessions = "pg_stat_activity WHERE application_name = 'distributed-lock'";
+            bank.server
+                .sql(&format!("SELECT pg_terminate_backend(pid) FROM {sessions}"));
+        };
+        let (paid, ()) = within(SOON, "the response", async { tokio::join!(replica.pay("a"), lose) }).await;
+        assert_eq!(paid, Err(500));
+    }
+}
