@@ -62,7 +62,7 @@ impl Session {
     async fn with_lease(&self, locks: &LockManager, id: i64) -> Result<()> {
         self.client.batch_execute("BEGIN").await?;
         let tie = Tie::current()?;
-        self.client.execute(&self.tie, &[&tie.locks(), &tie.fence()]).await?;
+        self.client.execute(&self.tie, &[&tie.value()]).await?;
         self.update_and_commit(id).await
     }
 

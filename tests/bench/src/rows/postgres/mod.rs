@@ -3,6 +3,7 @@
 
 mod advisory;
 mod by_hand;
+mod payment;
 
 use std::time::{Duration, Instant};
 
@@ -45,6 +46,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     };
 
     super::baseline::postgres(bench, major)?;
+    payment::run(bench, row(16, "payment", "one INSERT with an idempotency key"), &server)?;
     let alone = row(16, "uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, alone, &url, 1)?;
     let many = row(17, "own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);

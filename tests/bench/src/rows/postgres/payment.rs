@@ -1,0 +1,102 @@
+//! Row `postgres-payment`: what it costs to book a payment once, with sqlx and a server that is
+//! 20 ms away.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use lock_runtime::postgres::TiedTransaction;
+use lock_runtime::{LockManager, distributed_lock};
+use lock_test_postgres::PostgresServer;
+use lock_tests::Proxy;
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor, PgConnection, PgPool, query, query_scalar};
+
+use super::{OURS, runtime, url, within};
+use crate::bench::{Bench, LIMIT, Measured};
+use crate::report::{Check, Row};
+
+const RTT: Duration = Duration::from_millis(20);
+const UNPROTECTED: &str = "unprotected";
+const BY_HAND: &str = "by hand, with a table of keys";
+const TABLES: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial PRIMARY KEY, cents bigint);
+    CREATE TABLE idempotency_keys (id bigint PRIMARY KEY, cents bigint, receipt bigint)";
+const PAYMENTS: u32 = 20;
+
+pub(super) fn run(bench: &Bench, row: Row, server: &PostgresServer) -> Result<()> {
+    if !bench.wants(&row.name) {
+        return Ok(());
+    }
+    let mut row = (row.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
+        .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.")
+        .check(Check::value("round trips", OURS, "round trips").at_most(5.0));
+    server.sql(TABLES);
+    let (proxy, runtime, last_id) = (Proxy::with_rtt(server.port(), RTT), runtime()?, Cell::new(0));
+    // Enough open connections that no payment waits for one that is on its way back to the pool.
+    let options = PgPoolOptions::new().min_connections(3).max_connections(3);
+    let pool = runtime.block_on(options.test_before_acquire(false).connect(&url(server, Some(&proxy))))?;
+    let locks = runtime.block_on(LockManager::builder().sqlx_pool(&pool).connect())?;
+    bench.rounds(&mut row, bench.size(7, 2), &[UNPROTECTED, BY_HAND, OURS], |variant| {
+        let pay = async || {
+            last_id.set(last_id.get() + 1);
+            match variant {
+                UNPROTECTED => unprotected(&pool).await,
+                BY_HAND => by_hand(&pool, last_id.get()).await,
+                _ => ours(&locks, &pool, last_id.get(), 500).await,
+            }
+        };
+        let measure = async {
+            let mut connection = pool.acquire().await?;
+            let round_trip = mean_ms(async || Ok(connection.execute("SELECT 1").await?)).await?;
+            drop(connection);
+            // Each connection prepares its statements once.
+            mean_ms(&pay).await?;
+            let time = mean_ms(&pay).await?;
+            Ok(Measured::of(&[("time", time), ("round trips", time / round_trip)]))
+        };
+        runtime.block_on(within(LIMIT, measure))?
+    });
+    bench.finish(row)
+}
+
+async fn mean_ms<T>(mut call: impl AsyncFnMut() -> Result<T>) -> Result<f64> {
+    let began = Instant::now();
+    for _ in 0..PAYMENTS {
+        call().await?;
+    }
+    Ok((began.elapsed() / PAYMENTS).as_secs_f64() * 1e3)
+}
+
+async fn book(db: &mut PgConnection) -> sqlx::Result<i64> {
+    query_scalar("INSERT INTO bookings (cents) VALUES (500) RETURNING receipt")
+        .fetch_one(db)
+        .await
+}
+
+async fn unprotected(pool: &PgPool) -> Result<i64> {
+    let mut tx = pool.begin().await?;
+    let receipt = book(&mut tx).await?;
+    tx.commit().await?;
+    Ok(receipt)
+}
+
+async fn by_hand(pool: &PgPool, id: i64) -> Result<i64> {
+    let mut tx = pool.begin().await?;
+    let insert = query("INSERT INTO idempotency_keys VALUES ($1, 500) ON CONFLICT DO NOTHING");
+    ensure!(
+        insert.bind(id).execute(&mut *tx).await?.rows_affected() == 1,
+        "the key was used"
+    );
+    let receipt = book(&mut tx).await?;
+    let update = query("UPDATE idempotency_keys SET receipt = $2 WHERE id = $1");
+    update.bind(id).bind(receipt).execute(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(receipt)
+}
+
+#[distributed_lock(key = "payment:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes(), manager = locks)]
+async fn ours(locks: &LockManager, pool: &PgPool, id: i64, cents: i64) -> Result<i64> {
+    let mut tx = TiedTransaction::begin(pool).await?;
+    let receipt = book(&mut tx).await?;
+    Ok(tx.commit_with(receipt).await?)
+}
