@@ -7,7 +7,7 @@
 //! | [`policies`] | what a call does when the lock is already held |
 //! | [`lock_modes`] | multiple keys, semaphores, read-write locks, idempotency keys |
 //! | [`lost_leases`] | what happens when a lock is lost, and how fencing tokens protect your data |
-//! | [`cancellation`] | client disconnects and timeouts: `shield` and `ShieldLayer` |
+//! | [`web_services`] | axum, actix-web and tonic: errors, disconnects, timeouts, streams, shutdown |
 //! | [`transactions`] | database transactions inside a locked function |
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
 //! | [`jobs`] | the job queue and its workers |
@@ -23,11 +23,11 @@
 //! | [`operating`] | who holds a lock, metrics, alerts, and the CLI |
 //! | [`troubleshooting`] | error messages, log lines and behaviour: what they mean, what to do |
 //! | [`events`] | all spans and events |
-//! | [`migration`] | for users of Redisson, ShedLock and rslock |
+//! | [`migration`] | leaving a hand-written lock, Redisson, ShedLock or rslock |
 //! | [`advisory_locks`] | coming from PostgreSQL's advisory locks: when to keep them, and how to port them |
 //!
-//! All code examples in the guide run as tests. Those that use sqlx or diesel-async are tested in
-//! `examples/accounts`.
+//! All code examples in the guide run as tests. Those that use sqlx, diesel-async, actix-web or
+//! tonic are tested in `examples/accounts`.
 
 // This import lets the guide's pages link to public items without a full path.
 use crate::*;
@@ -50,8 +50,9 @@ pub mod lock_modes {}
 #[doc = include_str!("lost_leases.md")]
 pub mod lost_leases {}
 
-#[doc = include_str!("cancellation.md")]
-pub mod cancellation {}
+#[doc(alias = "axum", alias = "actix", alias = "tonic", alias = "cancellation")]
+#[doc = include_str!("web_services.md")]
+pub mod web_services {}
 
 #[doc = include_str!("transactions.md")]
 pub mod transactions {}

@@ -27,7 +27,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// Without a shield, a dropped call stops its body and releases its lock immediately. A `COMMIT`
 /// that is still in flight can then arrive after the next holder has read the row, and an update is
 /// lost. To shield all requests of a tower service, use `ShieldLayer` (feature `tower`). See
-/// [`guide::cancellation`](crate::guide::cancellation).
+/// [`guide::web_services`](crate::guide::web_services).
 ///
 /// ```
 /// use std::time::Duration;

@@ -60,16 +60,20 @@ fn the_readme_lists_every_page_of_the_guide() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// The documentation tests have no sqlx or diesel-async.
+/// The documentation tests have no sqlx, diesel-async, actix-web or tonic.
 #[test]
 fn the_example_accounts_runs_the_code_that_the_documentation_tests_leave_out() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
-    let tested = compact(&(read("examples/accounts/tests/guide.rs") + &read("examples/accounts/src/tests.rs")));
-    let pages = ["transactions", "testing"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
-    let pages = pages.concat();
+    let example = files("examples/accounts", ".rs").into_iter();
+    let tested = compact(&example.map(|file| file.text).collect::<String>());
+    let pages =
+        ["transactions", "testing", "web_services"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
+    let pages = pages.concat() + &read("README.md");
     let blocks: Vec<_> = pages
         .split("```")
         .filter_map(|block| block.strip_prefix("rust,ignore"))
+        // A page may leave out what stands between two items.
+        .flat_map(|block| block.split("\n\n"))
         .collect();
     assert!(!blocks.is_empty());
     let untested = blocks.into_iter().filter(|block| !tested.contains(&compact(block)));
