@@ -44,7 +44,8 @@ impl LockError {
     }
 
     /// Returns how long a client should wait before it repeats its request, for the header
-    /// `Retry-After`. Returns `None` if a repeat cannot succeed, or if the body may have partly run.
+    /// `Retry-After`. Returns `None` if a repeat cannot succeed, or if the body may have partly
+    /// run.
     ///
     /// ```
     /// use lock_runtime::{LockError, LostReason};

@@ -216,16 +216,9 @@ impl Queues {
         let Some(queue) = self.queue_of(id) else {
             return;
         };
-        let is_failing = |reply: &LastReply| matches!(reply, LastReply::Failing { .. });
-        // Sleeping waiters must learn of an outage, because each has its own limit for it.
-        let starts_outage = is_failing(&reply) && !is_failing(&queue.last_reply);
         queue.last_reply = reply;
         let others = queue.calls.iter().copied().filter(|other| *other != id);
-        let woken: Vec<_> = others.clone().take(room).collect();
-        if starts_outage {
-            let others: Vec<_> = others.collect();
-            others.into_iter().for_each(|other| self.notify(other));
-        }
+        let woken: Vec<_> = others.take(room).collect();
         self.wake(woken);
     }
 

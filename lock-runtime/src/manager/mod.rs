@@ -245,9 +245,9 @@ impl LockManager {
     ///    holds one of this manager's locks still work, because the body may need them to finish.
     /// 2. The manager waits up to `grace` for running bodies and guards. Leases that are still held
     ///    after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
-    /// 3. The manager releases all locks, and waits for the `compensate` calls of the bodies that
-    ///    it has stopped. That takes at most 5 s. If the backend does not reply in that time, a
-    ///    lock stays held until its ttl expires.
+    /// 3. The manager releases all locks, and waits for the tied commits and `compensate` calls of
+    ///    the bodies that it has stopped. That takes at most 5 s. If the backend does not reply in
+    ///    that time, a lock stays held until its ttl expires.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.

@@ -71,12 +71,17 @@ impl TiedTransaction {
     ///   database.
     /// - [`LockError::Unsupported`] if the locks are not in PostgreSQL.
     pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
-        let (tie, pool) = (Tie::current().map_err(ours)?, pool.clone());
+        let tie = Tie::current().map_err(ours)?;
+        let connection = pool.acquire().await?;
         // The statements of one message share a transaction, which a later `BEGIN` keeps open. In
         // this order, a failed tie leaves no aborted transaction behind, which sqlx 0.8 would
         // return to the pool. It would do the same with an open one if it were cancelled.
         let sql = QueryBuilder::<Postgres>::new(bind(Tie::SQL, tie.value()) + "; BEGIN").into_sql();
-        match FinishOnDrop::new(async move { pool.begin_with(sql).await }).await {
+        // This is the second half of `Pool::begin_with`. A cancelled call must leave the pool's
+        // queue.
+        #[allow(clippy::useless_conversion, reason = "sqlx 0.8 needs it")]
+        let begin = Transaction::begin(connection, Some(sql.into()));
+        match FinishOnDrop::new(begin).await {
             Ok(transaction) => Ok(Self { transaction, tie }),
             Err(error) => Err(explain(error, &tie).await),
         }
@@ -237,7 +242,8 @@ fn bind(sql: &str, value: &str) -> String {
 }
 
 async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error> {
-    // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right one.
+    // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right
+    // one.
     let sql = QueryBuilder::<Postgres>::new(sql);
     connection.execute(sql.sql()).await.map(drop)
 }

@@ -42,7 +42,7 @@ async fn an_upgrade_keeps_the_locks_and_does_not_wait_for_a_tied_transaction() {
         tie(&transaction, guard.lease()).await.unwrap();
         sql(&fixture, "UPDATE distributed_lock.version SET version = 1, oldest_client = 1; DROP FUNCTION distributed_lock.conflict");
         assert!(is_taken(&connect(fixture.url()).await, "a").await);
-        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "9|9");
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "10|10");
         guard.release().await.unwrap();
     }).await;
 }

@@ -124,6 +124,38 @@ async fn loss_during_commit_stops_body_and_returns_committed_value() {
 }
 
 #[tokio::test]
+async fn shutdown_during_commit_waits_for_it() {
+    let bank = Bank::open().await;
+    let (_guard, blocker) = (bank.locks.set_default(), bank.block_commits().await);
+    let stop = async {
+        bank.until_blocked().await;
+        let unblock = async {
+            bank.until("SELECT bool_and(is_released) FROM distributed_lock.holder")
+                .await;
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            drop(blocker);
+        };
+        tokio::join!(bank.locks.shutdown(Duration::ZERO), unblock);
+    };
+    assert_eq!(tokio::join!(pay(&bank.pool, 1, "a", 500), stop).0.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn cancelled_begin_leaves_queue_of_the_pool() {
+    let bank = Bank::open().await;
+    let busy = bank.pool.acquire().await.unwrap();
+    let begin = async { tokio::time::timeout(Duration::from_millis(50), TiedTransaction::begin(&bank.pool)).await };
+    bank.locks.lock("a").run(begin).await.unwrap().unwrap_err();
+    drop(busy);
+    eventually("the connection is back", SOON, async || bank.pool.num_idle() == 1).await;
+    let ties = "SELECT count(*) FROM pg_stat_activity WHERE application_name = '' AND query <> ''";
+    assert_eq!(
+        bank.server.sql(&format!("{ties} AND backend_type = 'client backend'")),
+        "0"
+    );
+}
+
+#[tokio::test]
 async fn commit_that_hangs_after_loss_is_awaited_for_five_seconds() {
     let bank = Bank::open().await;
     let (blocker, began) = (bank.block_commits().await, Instant::now());

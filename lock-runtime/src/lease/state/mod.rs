@@ -302,10 +302,10 @@ impl LeaseInner {
         }
     }
 
-    /// Counts a commit as in flight until the token is dropped.
+    /// Makes the call, and a shutdown, wait for a commit until the returned tokens are dropped.
     #[cfg(feature = "sqlx")]
-    pub(crate) fn begin_commit(&self) -> TaskTrackerToken {
-        self.signals().commits.token()
+    pub(crate) fn begin_commit(&self) -> [TaskTrackerToken; 2] {
+        [self.signals().commits.token(), self.context.tasks.token()]
     }
 
     /// Returns the commits that are in flight, if there are any.
