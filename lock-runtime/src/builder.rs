@@ -369,8 +369,9 @@ impl LockManagerBuilder {
     /// call then returns [`LockError::Unavailable`]. Zero means one try. Default: no limit besides
     /// `wait`.
     ///
-    /// A request to a server that hangs counts as failed when this time and another 700 ms are
-    /// over. The limit does not apply to leaders, periodic jobs, workers or renewals.
+    /// A server that hangs takes up to 2 s longer to notice. The time to connect counts too,
+    /// so allow a second or more for a distant server. The limit does not apply to leaders,
+    /// periodic jobs, workers, renewals or [`Lease::extend`](crate::Lease::extend).
     ///
     /// ```
     /// # async fn example() -> Result<(), lock_runtime::LockError> {

@@ -163,9 +163,7 @@ impl<'a> Call<'a> {
                 None => {}
             }
             if !polls {
-                let gives_up = |_| self.backend_deadline(now, self.options.wait.outage);
-                due = self.failing_since.map_or(BootInstant::NEVER, gives_up);
-                self.outage = FailingAcquire::default();
+                (due, self.outage) = (self.next_look(last_reply.as_ref(), now), FailingAcquire::default());
             }
             if is_woken || (polls && now >= due) {
                 return Ok(None);
@@ -188,6 +186,28 @@ impl<'a> Call<'a> {
                 return Ok(self.read_notification(notification));
             }
         }
+    }
+
+    /// Returns when a waiter that is not the first looks for an outage, because nobody tells it.
+    fn next_look(&self, last_reply: Option<&LastReply>, now: BootInstant) -> BootInstant {
+        let limit = self.options.wait.outage;
+        if self.failing_since.is_some() || limit == Duration::MAX {
+            return self.backend_deadline(now, limit).max(self.next_request);
+        }
+        // The first waiter may have a longer limit, or be cancelled before its request fails. So
+        // this call sends a request of its own if the polls go unanswered.
+        let heard = match last_reply {
+            Some(LastReply::Refused(_, timing)) => timing.replied,
+            Some(LastReply::Granted { quiet_until }) => *quiet_until,
+            _ => self.started,
+        };
+        let has_positions = self.acquirer.queues.has_positions;
+        let poll_interval = if has_positions {
+            MAX_POLL_INTERVAL
+        } else {
+            self.options.backoff.1
+        };
+        heard.max(self.next_request).plus(poll_interval + self.reply_grace())
     }
 
     /// Sleeps until `due`, until the call's state changes, or until a notification arrives.
@@ -357,8 +377,17 @@ impl<'a> Call<'a> {
     /// that an outage is logged and a very slow server is still heard.
     fn reply_timeout(&self, now: BootInstant) -> Duration {
         let failing_for = self.failing_since.map_or(Duration::ZERO, |since| now.since(since));
-        let gives_up = self.backend_deadline(now, self.options.wait.outage);
-        (gives_up.since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
+        let limit = self
+            .options
+            .wait
+            .outage
+            .saturating_add(self.reply_grace() - REPLY_GRACE);
+        (self.backend_deadline(now, limit).since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
+    }
+
+    /// Returns how long a request to a healthy server may take. It can need several round trips.
+    fn reply_grace(&self) -> Duration {
+        REPLY_GRACE.max(self.latency() * 4)
     }
 
     /// Returns when the call gives up if no request succeeds from `now` on. `limit` is the longest

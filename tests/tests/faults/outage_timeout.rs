@@ -54,6 +54,32 @@ async fn all_waiters_give_up_soon_after_outage_begins() {
 }
 
 #[tokio::test]
+async fn waiter_behind_a_standby_gives_up_and_the_standby_does_not() {
+    let fixture = Fixture::remote(Topology::Redis, RTT).await;
+    let held = fixture.manager().lock("a").ttl(LONG).acquire().await.unwrap();
+    let locks = impatient(&fixture, Duration::from_millis(200)).await;
+    let until_waiting = async |count| {
+        let waiters = async || locks.inspect("a").await.unwrap().unwrap().waiters() == count;
+        eventually("the calls wait", LATE, waiters).await;
+    };
+    let standby = tokio::spawn(locks.lock("a").lead(async |_| ()));
+    until_waiting(1).await;
+    let waiter = tokio::spawn(locks.lock("a").wait(LONG).acquire());
+    until_waiting(2).await;
+    fixture.proxies().iter().for_each(Proxy::freeze);
+    assert!(
+        within(QUICKLY, "the call ends", waiter)
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_unavailable()
+    );
+    fixture.proxies().iter().for_each(Proxy::thaw);
+    drop(held);
+    within(LATE, "the standby leads", standby).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn result_is_stored_in_background_after_call_gives_up() {
     let fixture = Fixture::remote(Topology::Redis, RTT).await;
     let locks = impatient(&fixture, Duration::from_millis(200)).await;
