@@ -148,21 +148,20 @@ impl Lease {
         let now = || self.inner().clock.now();
         let asked = now();
         let mut replies = self.inner().request_renewal(asked);
+        self.ensure_held()?;
         loop {
-            self.ensure_held()?;
-            // A renewal that was already in flight does not count.
-            if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) {
-                return Ok(());
-            }
-            let failure = replies
-                .borrow()
-                .clone()
-                .filter(|_| now().since(asked) >= EXTEND_TIMEOUT);
-            if let Some(reason) = failure {
-                return Err(LockError::backend(Some(self.key().clone()), reason, None));
-            }
             // The lease owns the sender, so the channel stays open.
             drop(unconstrained(replies.changed()).await);
+            self.ensure_held()?;
+            let failure = replies.borrow().clone();
+            match failure {
+                // A renewal that was already in flight does not count.
+                None if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) => return Ok(()),
+                Some(reason) if now().since(asked) >= EXTEND_TIMEOUT => {
+                    return Err(LockError::backend(Some(self.key().clone()), reason, None));
+                }
+                _ => {}
+            }
         }
     }
 

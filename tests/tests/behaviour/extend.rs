@@ -79,6 +79,15 @@ async fn lease_expires_one_ttl_after_last_extend() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn extend_asks_the_backend_even_if_no_time_has_passed() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("job").acquire().await.unwrap();
+    guard.extend().await.unwrap();
+    locks.force_release("job").await.unwrap();
+    assert!(guard.extend().await.unwrap_err().is_lost());
+}
+
+#[tokio::test(start_paused = true)]
 async fn extend_does_not_pass_max_hold() {
     let request = LockManager::in_memory().lock("job").ttl(TTL).never_renew();
     let guard = request.max_hold(TTL + TTL / 4).acquire().await.unwrap();
