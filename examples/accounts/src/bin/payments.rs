@@ -1,6 +1,7 @@
 //! Serves the payments with the framework that its argument names: `axum`, `actix-web` or `tonic`.
 
 use std::env;
+use std::time::Duration;
 
 use accounts::{BOOKINGS, with_actix, with_axum, with_tonic};
 use lock_runtime::LockManager;
@@ -11,7 +12,9 @@ use tokio::net::TcpListener;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user:password@host/database")?;
     let pool = PgPool::connect(&url).await?;
-    let locks = LockManager::builder().sqlx_pool(&pool).connect().await?;
+    // Shorter than the timeout of a request, so that a client gets 409 or 503 instead.
+    let builder = LockManager::builder().default_wait(Duration::from_secs(8));
+    let locks = builder.sqlx_pool(&pool).connect().await?;
     locks.install()?;
     let migrate = sqlx::raw_sql(BOOKINGS).execute(&pool);
     locks.lock("migration").run(migrate).await??;
