@@ -45,6 +45,42 @@ async fn a_denial_is_temporary_if_the_request_has_worked_before_or_the_server_wa
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn late_renewal_does_not_shorten_a_later_one() {
+    let namespace = Namespace::new();
+    let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (signals, is_first) = (
+        (Arc::clone(&arrived), Arc::clone(&proceed)),
+        Arc::new(AtomicBool::new(true)),
+    );
+    let delay = move |real: kube::Client, request: Request| {
+        let ((arrived, proceed), is_first) = (signals.clone(), Arc::clone(&is_first));
+        async move {
+            if request.method() != http::Method::GET && is_first.swap(false, Ordering::SeqCst) {
+                arrived.notify_one();
+                proceed.notified().await;
+            }
+            real.send(request).await
+        }
+    };
+    let delayed = through(&namespace.server.admin_config(&namespace.name), delay).await;
+    let (delayed, direct) = (LeaseStore::new(delayed, &namespace.name), namespace.store().await);
+    direct.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
+    let overtake = async {
+        arrived.notified().await;
+        tokio::time::sleep(secs(4)).await;
+        let sent = Instant::now();
+        assert_eq!(direct.renew("a", "token", LONG_TTL).await.unwrap(), Ownership::Held);
+        proceed.notify_one();
+        sent
+    };
+    let (late, sent) = tokio::join!(delayed.renew("a", "token", LONG_TTL), overtake);
+    assert_eq!(late.unwrap(), Ownership::Held);
+    // The API server's clock has whole seconds.
+    let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + secs(1);
+    assert!(remaining + sent.elapsed() >= LONG_TTL, "{remaining:?}");
+}
+
 /// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
 /// before the request, so the response gets an earlier timestamp instead.
 #[tokio::test(flavor = "multi_thread")]

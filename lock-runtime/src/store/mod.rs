@@ -30,6 +30,11 @@ use crate::fence::Fence;
 /// A lock may expire late, but never early, so round a ttl **up** to the store's precision. Never
 /// decide on expiry by comparing the clocks of two machines.
 ///
+/// **A request that arrives late must not undo a later one.** The manager retries a slow renewal
+/// while the first is still in flight. Once `renew` has returned `Held`, no earlier renewal with
+/// the same ttl may make the lock expire sooner. So count the ttl from the write. If it must start
+/// earlier, write only if the record has not changed since before then.
+///
 /// Implement the methods as `async fn`. They all run on one dedicated tokio thread. Use
 /// `spawn_blocking` for blocking work, or it delays the store's other requests. A future that is
 /// still pending after 4.5 s may be dropped. A panic counts as an error.
@@ -49,8 +54,8 @@ pub trait LockStore: Send + Sync + 'static {
         ttl: Duration,
     ) -> impl Future<Output = Result<Option<Fence>, StoreError>> + Send;
 
-    /// If `token` holds `key`, makes the lock expire `ttl` from now, even if that shortens the
-    /// lease. Otherwise changes nothing. Returns who held the lock before the call.
+    /// If `token` holds `key`, makes the lock expire `ttl` from now, whether that lengthens or
+    /// shortens the lease. Otherwise changes nothing. Returns who held the lock before the call.
     ///
     /// A released lock must stay released. An expired lock may be renewed if nobody has acquired it
     /// in the meantime.

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
+use lock_tests::{Fixture, Proxy, RedisServer, Topology, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, SOON, behind_proxy, read_only, wakeup_channel};
 
@@ -79,6 +79,34 @@ async fn an_acquire_that_arrives_when_its_caller_has_given_up_leaves_no_lock_beh
         !server.exists("lock:job")
     })
     .await;
+}
+
+#[tokio::test]
+async fn late_renewal_does_not_shorten_a_later_one() {
+    let test = async |topology| {
+        let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+        let guard = fixture
+            .manager()
+            .lock("job")
+            .ttl(LONG)
+            .never_renew()
+            .acquire()
+            .await
+            .unwrap();
+        fixture.proxies().iter().for_each(Proxy::hold_back);
+        // The first renewal is held back, so a retry on a new connection confirms these.
+        eventually("a retry is confirmed", LATE, async || guard.extend().await.is_ok()).await;
+        guard.extend().await.unwrap();
+        fixture.proxies().iter().for_each(Proxy::let_through);
+        let observer = fixture.builder().connect().await.unwrap();
+        for _ in 0..5 {
+            let on_server = observer.inspect("job").await.unwrap().unwrap().remaining();
+            // The holder allows 1 % of the ttl for drift, which would hide the delay.
+            let promised = guard.lease().remaining() + LONG / 100;
+            assert!(on_server >= promised, "{topology:?}: {on_server:?} < {promised:?}");
+        }
+    };
+    futures_util::future::join_all(Topology::ALL.map(test)).await;
 }
 
 /// Shuts the manager down while its acquire is on its way to a server that is slow by 0.7 s. Gives

@@ -1,9 +1,9 @@
 //! The conformance suite accepts correct stores, and names the rule that a broken one breaks.
 
 use futures_util::future::join_all;
-use lock_runtime::store::conformance::check;
+use lock_runtime::store::conformance::{check, check_with_min_ttl};
 
-use crate::test_store::{Fault, FullStore, Method, Quirk, TestStore, ms};
+use crate::test_store::{Fault, FullStore, MIN_TTL, Method, Quirk, TestStore, ms};
 
 #[tokio::test]
 async fn correct_stores_pass_also_if_they_are_far_away_or_round_up_to_seconds() {
@@ -19,6 +19,12 @@ async fn correct_stores_pass_also_if_they_are_far_away_or_round_up_to_seconds() 
 }
 
 #[tokio::test]
+async fn store_with_a_minimum_ttl_passes_given_that_limit() {
+    let store = FullStore(TestStore::with_quirk(Quirk::HasMinTtl));
+    check_with_min_ttl(MIN_TTL, async || store.clone()).await.unwrap();
+}
+
+#[tokio::test]
 async fn each_broken_store_fails_the_rule_that_it_breaks() {
     let cases = [
         (Quirk::ReleaseIgnoresToken, "release_checks_the_token"),
@@ -26,6 +32,14 @@ async fn each_broken_store_fails_the_rule_that_it_breaks() {
         (Quirk::RenewRevives, "renew_does_not_revive_a_released_lock"),
         (Quirk::RenewDoesNothing, "renew_extends_the_lock"),
         (Quirk::RenewOnlyExtends, "renew_can_shorten_the_lock"),
+        (Quirk::RenewOnlyShortens, "renew_can_lengthen_the_ttl"),
+        (
+            Quirk::RenewStartsTtlBeforeWrite,
+            "a_late_renew_does_not_undo_a_later_one",
+        ),
+        (Quirk::KeepsNoTtlAfterRelease, "a_lock_expires_after_a_release"),
+        (Quirk::RenewIsNotAtomic, "renew_is_atomic"),
+        (Quirk::ReleaseIsNotAtomic, "release_is_atomic"),
         (Quirk::RenewTakesExpired, "renew_does_not_take_an_expired_lock"),
         (Quirk::RenewIsNotAtomic, "a_late_renew_does_not_affect_the_next_holder"),
         (

@@ -1,8 +1,9 @@
 //! The guide's store for SQLite. The quickstart runs on it in `examples/tests`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lock_runtime::store::conformance::check;
+use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::process::{self, Owned};
 use lock_tests::sqlite_store::SqliteStore;
 use lock_tests::{contest, eventually_blocking};
@@ -12,6 +13,30 @@ async fn it_conforms() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("locks.db");
     check(async || SqliteStore::open(&path).unwrap()).await.unwrap();
+}
+
+#[tokio::test]
+async fn late_renewal_counts_its_ttl_from_the_write() {
+    const TTL: Duration = Duration::from_secs(600);
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("locks.db");
+    let store = SqliteStore::open(&path).unwrap();
+    store.try_acquire("a", "token", TTL).await.unwrap();
+    let blocker = rusqlite::Connection::open(&path).unwrap();
+    blocker.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let unblock = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let unblocked = Instant::now();
+        drop(blocker);
+        unblocked
+    };
+    let (renewed, unblocked) = tokio::join!(store.renew("a", "token", TTL), unblock);
+    assert_eq!(renewed.unwrap(), Ownership::Held);
+    let remaining = store.inspect("a").await.unwrap().unwrap().remaining;
+    assert!(
+        remaining + unblocked.elapsed() > TTL - Duration::from_millis(10),
+        "{remaining:?}"
+    );
 }
 
 #[test]

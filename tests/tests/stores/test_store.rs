@@ -10,6 +10,8 @@ use lock_runtime::{Fence, LockManager};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
+pub(crate) const MIN_TTL: Duration = ms(15_000);
+
 pub(crate) const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
@@ -49,6 +51,10 @@ pub(crate) enum Quirk {
     RenewRevives,
     RenewDoesNothing,
     RenewOnlyExtends,
+    RenewOnlyShortens,
+    RenewStartsTtlBeforeWrite,
+    KeepsNoTtlAfterRelease,
+    HasMinTtl,
     RenewTakesExpired,
     RenewIsNotAtomic,
     ReleaseIsNotAtomic,
@@ -74,6 +80,8 @@ pub(crate) enum Quirk {
 pub(crate) struct State {
     locks: HashMap<String, (String, Fence, Instant)>,
     counters: HashMap<String, u64>,
+    /// The ttl of each key's last grant.
+    ttls: HashMap<String, Duration>,
     quirk: Option<Quirk>,
     /// Half of it passes before a request takes effect.
     pub(crate) rtt: Duration,
@@ -255,6 +263,7 @@ impl State {
         let fraction = std::time::UNIX_EPOCH.elapsed().unwrap().subsec_millis();
         match self.quirk {
             Some(Quirk::RoundsTtlDown) => Instant::now() + Duration::from_secs(ttl.as_secs()),
+            Some(Quirk::HasMinTtl) => Instant::now() + ttl.max(MIN_TTL),
             Some(Quirk::IgnoresTtl) => Instant::now() + ms(5_000),
             Some(Quirk::RoundsTtlUp) => Instant::now() + whole_seconds,
             Some(Quirk::RoundsClockDown) => Instant::now() + whole_seconds - ms(fraction.into()),
@@ -270,6 +279,12 @@ impl State {
             .or_default();
         *counter += 1;
         let fence = Fence::new(*counter);
+        let is_reused = self.ttls.insert(key.to_owned(), ttl).is_some() && !self.locks.contains_key(key);
+        let ttl = if is_reused && self.has(Quirk::KeepsNoTtlAfterRelease) {
+            ms(600_000)
+        } else {
+            ttl
+        };
         self.locks
             .insert(key.to_owned(), (token.to_owned(), fence, self.expiry(ttl)));
         fence
@@ -316,11 +331,15 @@ impl LockStore for TestStore {
                 .and_modify(|lock| lock.2 = expiry);
             return Ok(Ownership::Held);
         }
+        let early = self.has(Quirk::RenewStartsTtlBeforeWrite).then(|| Instant::now() + ttl);
         self.request((Method::Renew, key, token), move |state, key, token| {
-            let (ownership, expiry) = (state.ownership(key, token), state.expiry(ttl));
+            let (ownership, expiry) = (state.ownership(key, token), early.unwrap_or(state.expiry(ttl)));
             match (ownership, state.quirk) {
                 (Ownership::Held, Some(Quirk::RenewDoesNothing)) => {}
                 (Ownership::Held, Some(Quirk::RenewOnlyExtends)) if state.locks[key].2 > expiry => {}
+                (Ownership::Held, Some(Quirk::RenewOnlyShortens)) if ttl > state.ttls[key] => {
+                    state.locks.get_mut(key).unwrap().2 = state.expiry(state.ttls[key]);
+                }
                 (Ownership::Held, _) | (Ownership::Taken, Some(Quirk::RenewIgnoresToken)) => {
                     state.locks.get_mut(key).unwrap().2 = expiry;
                     return Ownership::Held;

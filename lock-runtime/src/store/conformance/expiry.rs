@@ -6,13 +6,10 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::subject::{
-    LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, expect, new_token, not_expired,
+    CLOCK_TOLERANCE, LONG_TTL, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, expect, new_token, not_expired,
 };
 use crate::store::{LockStore, Ownership};
 
-/// How early a store may expire a lock, to allow for clock resolution and drift. A manager's own
-/// safety margin is larger.
-const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
 /// `(start delay, ttl)` in ms. Each ttl catches one way to expire locks early:
 ///
 /// - 1,450: rounding the ttl to the nearest second.
@@ -21,7 +18,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
 const CASES: [(u64, u64); 5] = [(0, 1_450), (0, 3_990), (0, 2_000), (333, 2_000), (667, 2_000)];
 
 pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (expired, _) = first.acquire(key, SHORT_TTL).await?;
     let (token, _) = subject.take_over(key, SHORT_TTL).await?;
     let reply = first.release(key, &expired).await?;
@@ -29,10 +26,22 @@ pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict
     second.release_held(key, &token).await
 }
 
+/// Many stores create a new key and a released one in different ways.
+pub(super) async fn a_lock_expires_after_a_release(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key, .. } = subject;
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    first.release_held(key, &token).await?;
+    first.acquire(key, SHORT_TTL).await?;
+    let taken = subject.take_over(key, SHORT_TTL).await;
+    let (token, _) = taken.map_err(|reason| format!("on a key that had been released before, {reason}"))?;
+    second.release_held(key, &token).await
+}
+
 pub(super) async fn a_lock_does_not_expire_early(subject: &Subject<impl LockStore>) -> Verdict {
     let case = async |(delay, ttl)| {
         sleep(Duration::from_millis(delay)).await;
-        let (key, ttl) = (format!("{}-{delay}-{ttl}", subject.key), Duration::from_millis(ttl));
+        let key = format!("{}-{delay}-{ttl}", subject.key);
+        let ttl = subject.min_ttl + Duration::from_millis(ttl);
         let sent = Instant::now();
         subject.first.acquire(&key, ttl).await?;
         ensure_held_for(subject, &key, sent, ttl, "`try_acquire`").await
@@ -42,7 +51,8 @@ pub(super) async fn a_lock_does_not_expire_early(subject: &Subject<impl LockStor
 
 pub(super) async fn renew_extends_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
     let case = async |(delay, ttl)| {
-        let (key, ttl) = (format!("{}-{delay}-{ttl}", subject.key), Duration::from_millis(ttl));
+        let key = format!("{}-{delay}-{ttl}", subject.key);
+        let ttl = subject.min_ttl + Duration::from_millis(ttl);
         // On a busy machine, the lock may expire before the renewal arrives. Try again then, with a
         // longer ttl.
         let mut first_ttl = ttl;
@@ -64,30 +74,38 @@ pub(super) async fn renew_extends_the_lock(subject: &Subject<impl LockStore>) ->
 
 /// Catches a store that ignores the requested ttl and always uses a fixed one.
 pub(super) async fn a_long_ttl_outlasts_a_short_one(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
-    let (acquired, renewed) = (format!("{key}-acquired"), format!("{key}-renewed"));
-    let (acquired_token, _) = first.acquire(&acquired, LONG_TTL).await?;
-    let (renewed_token, _) = first.acquire(&renewed, LONG_TTL).await?;
-    first.renew(&renewed, &renewed_token, LONG_TTL).await?;
-    first.acquire(key, SHORT_TTL).await?;
-    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
-    second.release_held(key, &token).await?;
-    sleep(SHORT_TTL).await;
-    for (key, token, method) in [
-        (acquired, acquired_token, "try_acquire"),
-        (renewed, renewed_token, "renew"),
-    ] {
-        let message = format!(
-            "after `{method}` with a ttl of {LONG_TTL:?}, a lock expired as early as one with a ttl of {SHORT_TTL:?}"
-        );
-        second.ensure_refused(&key, &message).await?;
-        first.release_held(&key, &token).await?;
+    let (token, _) = subject.first.acquire(&subject.key, LONG_TTL).await?;
+    ensure_outlasts(subject, &token, SHORT_TTL, "`try_acquire`").await
+}
+
+pub(super) async fn renew_can_lengthen_the_ttl(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, key, .. } = subject;
+    // On a busy machine, the lock may expire before the renewal arrives.
+    for ttl in [SHORT_TTL * 2, SHORT_TTL * 8, SHORT_TTL * 32] {
+        let (token, _) = first.acquire(key, ttl).await?;
+        if first.renew(key, &token, LONG_TTL).await? == Ownership::Held {
+            return ensure_outlasts(subject, &token, ttl, "`renew`").await;
+        }
     }
-    Ok(())
+    Err("`renew` with a longer ttl did not return `Held`".to_owned())
+}
+
+/// Fails if the subject's key, which `token` holds for `LONG_TTL`, expires with a lock of `ttl`.
+async fn ensure_outlasts(subject: &Subject<impl LockStore>, token: &str, ttl: Duration, method: &str) -> Verdict {
+    let Subject { first, second, key, .. } = subject;
+    let timer = format!("{key}-timer");
+    first.acquire(&timer, ttl).await?;
+    let (next, _) = subject.take_over(&timer, ttl).await?;
+    second.release_held(&timer, &next).await?;
+    sleep(SHORT_TTL).await;
+    let message =
+        format!("after {method} with a ttl of {LONG_TTL:?}, a lock expired as early as one with a ttl of {ttl:?}");
+    second.ensure_refused(key, &message).await?;
+    first.release_held(key, token).await
 }
 
 pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     // `timer` is acquired after `key`, so once `timer` expires, `key` has expired too.
     let timer = format!("{key}-timer");
     first.acquire(key, SHORT_TTL).await?;
@@ -100,7 +118,7 @@ pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl L
 }
 
 pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
     let reply = first.renew(key, &token, SHORT_TTL).await?;
     expect(reply, Ownership::Held, "`renew` by the holder")?;
@@ -111,7 +129,7 @@ pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>
 }
 
 pub(super) async fn other_tokens_do_not_change_the_expiry(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     first.acquire(key, SHORT_TTL).await?;
     second.renew(key, &new_token(), LONG_TTL).await?;
     let taken = subject.take_over(key, SHORT_TTL).await;
@@ -121,7 +139,7 @@ pub(super) async fn other_tokens_do_not_change_the_expiry(subject: &Subject<impl
 
 pub(super) async fn takeover_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
     subject.first.acquire(&subject.key, SHORT_TTL).await?;
-    let limit = Instant::now() + SHORT_TTL + MAX_LATENESS;
+    let limit = subject.latest_expiry(SHORT_TTL);
     loop {
         sleep(POLL_INTERVAL * 5).await;
         let is_last = Instant::now() > limit;

@@ -11,6 +11,7 @@
 mod expiry;
 mod optional;
 mod ownership;
+mod pauses;
 mod races;
 mod subject;
 
@@ -29,13 +30,18 @@ const RULE_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>);
 
-fn rules<S: LockStore>() -> Vec<Rule<S>> {
+/// The largest minimum ttl with which the rules end within [`RULE_TIMEOUT`].
+const MAX_MIN_TTL: Duration = Duration::from_secs(60);
+
+/// Returns groups of rules. Those of a group mostly wait for expiries, so they run concurrently,
+/// each with its own keys.
+fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
     macro_rules! rules {
         ($($module:ident::$rule:ident),* $(,)?) => {
             vec![$((stringify!($rule), |subject| Box::pin(async move { $module::$rule(&subject).await }))),*]
         };
     }
-    rules![
+    let unpaused: Vec<Rule<S>> = rules![
         ownership::a_held_lock_is_refused,
         ownership::acquire_is_atomic,
         ownership::acquire_can_be_repeated,
@@ -49,30 +55,47 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
         races::a_late_renew_does_not_affect_the_next_holder,
         races::fencing_tokens_follow_the_order_of_holders,
         expiry::a_lock_expires,
+        expiry::a_lock_expires_after_a_release,
         expiry::a_long_ttl_outlasts_a_short_one,
         expiry::renew_does_not_take_an_expired_lock,
         expiry::a_lock_does_not_expire_early,
         expiry::renew_extends_the_lock,
+        expiry::renew_can_lengthen_the_ttl,
         expiry::renew_can_shorten_the_lock,
         expiry::other_tokens_do_not_change_the_expiry,
         expiry::takeover_is_atomic,
         optional::inspect_returns_the_holder,
         optional::released_waits_for_the_release,
         optional::fencing_tokens_increase_across_keys,
+    ];
+    [
+        unpaused,
+        rules![pauses::release_is_atomic],
+        rules![pauses::renew_is_atomic],
+        rules![pauses::a_late_renew_does_not_undo_a_later_one],
     ]
 }
 
 /// Checks a store against the rules of [`LockStore`], including those of the optional methods that
-/// it implements. Takes about ten seconds, or longer if locks expire late.
+/// it implements. Takes about twenty seconds, or longer if locks expire late.
 ///
 /// `connect` is called twice, to simulate two processes. Each call must return a new client of the
 /// same store. The keys begin with `conformance-` and a random part, so several runs can share a
 /// store.
 ///
 /// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A correct
-/// store passes even on a slow or busy machine, but the suite may then miss a race or an early
-/// expiry. The suite does not restart the store, and does not wait to see whether a long ttl is cut
-/// short.
+/// store passes even on a slow or busy machine, but the suite may then miss an early expiry.
+///
+/// # What to test by hand
+///
+/// - **Steps that run in another task or thread**, as with `spawn_blocking`. The suite pauses a
+///   call at each of its awaits, so it finds a race between such steps only by chance.
+/// - **A request that the network delays.** Hold back a renewal's write in a proxy, let a retry
+///   succeed, and check that the first does not shorten the lock. This matters if the server counts
+///   from when a statement was received, and the statement can wait for a row lock.
+/// - **A restart and a failover.** Locks and the counter of fencing tokens must survive both. Also
+///   run the suite against a cluster, because a replica may serve stale reads.
+/// - **A limit on the ttl**, such as a bucket's maximum age. The suite does not wait that long.
 ///
 /// # Errors
 ///
@@ -82,9 +105,39 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 /// # Panics
 ///
 /// If it is not called on a tokio runtime with timers. The runtime's clock must not be paused.
-pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<(), Violations> {
+pub async fn check<S: LockStore>(connect: impl AsyncFnMut() -> S) -> Result<(), Violations> {
+    check_with_min_ttl(Duration::ZERO, connect).await
+}
+
+/// Like [`check`], for a store that gives each lock at least `min_ttl`, as etcd does with a long
+/// election timeout. It takes several times `min_ttl`.
+///
+/// ```no_run
+/// # async fn example<S: lock_runtime::store::LockStore>(connect: impl Fn() -> S) {
+/// let min_ttl = std::time::Duration::from_secs(15);
+/// lock_runtime::store::conformance::check_with_min_ttl(min_ttl, async || connect()).await.unwrap();
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// As for [`check`], and if `min_ttl` is over a minute.
+///
+/// # Panics
+///
+/// As for [`check`].
+pub async fn check_with_min_ttl<S: LockStore>(
+    min_ttl: Duration,
+    mut connect: impl AsyncFnMut() -> S,
+) -> Result<(), Violations> {
+    if min_ttl > MAX_MIN_TTL {
+        let reason = format!(
+            "the suite cannot check a minimum ttl above {MAX_MIN_TTL:?}; configure a shorter one for this test"
+        );
+        return Err(Violations(vec![("a_lock_expires", reason)]));
+    }
     let first = Arc::new(connect().await);
-    let early = Arc::new(Subject::new([Arc::clone(&first), Arc::clone(&first)]));
+    let early = Arc::new(Subject::new([Arc::clone(&first), Arc::clone(&first)], min_ttl));
     let holder = Arc::clone(&early);
     let held = tokio::spawn(async move { holder.first.acquire(&holder.key, LONG_TTL).await }).await;
     // Stop if this first acquire failed. All other rules would report the same error.
@@ -93,14 +146,24 @@ pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<
         .map_err(|reason| Violations(vec![("a_free_lock_is_granted", reason)]))?;
     let clients = [first, Arc::new(connect().await)];
     let survives = async move { ownership::a_lock_survives_a_new_client(&early, &token).await };
-    // The rules mostly wait for expiries, so run them concurrently, each with its own keys.
-    let verdicts = rules()
-        .into_iter()
-        .map(|(rule, check)| (rule, check(Arc::new(Subject::new(clients.clone())))));
-    let tasks: Vec<_> = verdicts
-        .chain([("a_lock_survives_a_new_client", survives.boxed())])
-        .map(|(rule, verdict)| (rule, tokio::spawn(tokio::time::timeout(RULE_TIMEOUT, verdict))))
-        .collect();
+    let mut violations = violations_of([("a_lock_survives_a_new_client", survives.boxed())]).await;
+    for group in rules() {
+        let start = |(rule, check): Rule<S>| (rule, check(Arc::new(Subject::new(clients.clone(), min_ttl))));
+        violations.extend(violations_of(group.into_iter().map(start).collect::<Vec<_>>()).await);
+    }
+    if violations.is_empty() {
+        Ok(())
+    } else {
+        Err(Violations(violations))
+    }
+}
+
+/// Runs the checks concurrently, and returns the broken rules with their reasons.
+async fn violations_of(
+    checks: impl IntoIterator<Item = (&'static str, BoxFuture<'static, Verdict>)>,
+) -> Vec<(&'static str, String)> {
+    let spawn = |(rule, verdict)| (rule, tokio::spawn(tokio::time::timeout(RULE_TIMEOUT, verdict)));
+    let tasks: Vec<_> = checks.into_iter().map(spawn).collect();
     let mut violations = Vec::new();
     for (rule, task) in tasks {
         let reason = match task.await {
@@ -111,11 +174,7 @@ pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<
         };
         violations.push((rule, reason));
     }
-    if violations.is_empty() {
-        Ok(())
-    } else {
-        Err(Violations(violations))
-    }
+    violations
 }
 
 /// The rules that a store has broken. `Display` and `Debug` both print one line for each.

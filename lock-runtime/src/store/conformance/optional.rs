@@ -23,7 +23,7 @@ fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>, StoreError
 }
 
 pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let Some(record) = request("inspect", async { if_supported(second.0.inspect(key).await) }).await? else {
         return Ok(());
     };
@@ -45,7 +45,7 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
     ensure(inspect().await?.is_none(), "`inspect` found a holder after the release")?;
 
     first.acquire(key, SHORT_TTL).await?;
-    let limit = Instant::now() + SHORT_TTL + MAX_LATENESS;
+    let limit = subject.latest_expiry(SHORT_TTL);
     loop {
         let is_last = Instant::now() > limit;
         if inspect().await?.is_none() {
@@ -57,7 +57,7 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
 }
 
 pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
     let mut released = pin!(second.0.released(key));
     if let Ok(reply) = timeout(QUIET_PERIOD, released.as_mut()).await {

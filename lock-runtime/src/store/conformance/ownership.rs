@@ -7,7 +7,7 @@ use crate::store::{LockStore, Ownership};
 const MAX_FENCE: u64 = (1 << 53) - 1;
 
 pub(super) async fn a_held_lock_is_refused(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
     first.ensure_refused(key, "a second token got a held lock").await?;
     let message = "a second client got a held lock; all clients must use the same store";
@@ -28,7 +28,7 @@ pub(super) async fn acquire_is_atomic(subject: &Subject<impl LockStore>) -> Verd
 }
 
 pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (token, fence) = first.acquire(key, LONG_TTL).await?;
     let repeated = first.try_acquire(key, &token, LONG_TTL).await?;
     let repeated = repeated
@@ -75,7 +75,7 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
 }
 
 pub(super) async fn release_frees_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let unknown = first.release(key, &new_token()).await?;
     expect(unknown, Ownership::Missing, "`release` of a key that was never locked")?;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
@@ -87,7 +87,7 @@ pub(super) async fn release_frees_the_lock(subject: &Subject<impl LockStore>) ->
 }
 
 pub(super) async fn release_checks_the_token(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (former, _) = first.acquire(key, LONG_TTL).await?;
     first.release_held(key, &former).await?;
     let (token, _) = second.acquire(key, LONG_TTL).await?;
@@ -101,7 +101,7 @@ pub(super) async fn release_checks_the_token(subject: &Subject<impl LockStore>) 
 }
 
 pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (former, _) = first.acquire(key, SHORT_TTL).await?;
     let (token, _) = subject.take_over(key, SHORT_TTL).await?;
     for (client, other) in [(first, former), (second, new_token())] {
@@ -117,7 +117,7 @@ pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) ->
 }
 
 pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let unknown = first.renew(key, &new_token(), LONG_TTL).await?;
     expect(unknown, Ownership::Missing, "`renew` of a key that was never locked")?;
     // In all but the first and last rounds, the renewal races with the release.
@@ -139,7 +139,7 @@ pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl
 }
 
 pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let (token, mut last) = first.acquire(key, LONG_TTL).await?;
     first.release_held(key, &token).await?;
     // `first` acquires more often than `second`, to catch a store that counts fencing tokens per

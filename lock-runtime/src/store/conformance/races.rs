@@ -31,7 +31,7 @@ pub(super) async fn a_late_renew_does_not_affect_the_next_holder(subject: &Subje
 
 /// Races a former holder's late requests, such as retries, against the next holder's acquire.
 async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late) -> Verdict {
-    let Subject { first, second, key } = subject;
+    let Subject { first, second, key, .. } = subject;
     let end = Instant::now() + DURATION;
     for _ in (0..MAX_ROUNDS).take_while(|_| Instant::now() < end) {
         let sent = Instant::now();

@@ -18,6 +18,9 @@ pub(super) const LONG_TTL: Duration = Duration::from_secs(300);
 pub(super) const SHORT_TTL: Duration = Duration::from_secs(1);
 /// How long a lock may outlive its ttl.
 pub(super) const MAX_LATENESS: Duration = Duration::from_secs(10);
+/// How early a store may expire a lock, to allow for clock resolution and drift. A manager's own
+/// safety margin is larger.
+pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RACERS: usize = 8;
@@ -28,15 +31,23 @@ pub(super) struct Subject<S> {
     pub(super) second: Client<S>,
     /// A key that no other rule or run uses.
     pub(super) key: String,
+    /// The store gives each lock at least this ttl.
+    pub(super) min_ttl: Duration,
 }
 
 impl<S: LockStore> Subject<S> {
-    pub(super) fn new([first, second]: [Arc<S>; 2]) -> Self {
+    pub(super) fn new([first, second]: [Arc<S>; 2], min_ttl: Duration) -> Self {
         Self {
             first: Client(first),
             second: Client(second),
             key: format!("conformance-{}", Uuid::new_v4().simple()),
+            min_ttl,
         }
+    }
+
+    /// Returns by when a lock that gets this `ttl` now must have expired.
+    pub(super) fn latest_expiry(&self, ttl: Duration) -> Instant {
+        Instant::now() + ttl.max(self.min_ttl) + MAX_LATENESS
     }
 
     pub(super) fn client(&self, number: usize) -> &Client<S> {
@@ -70,7 +81,7 @@ impl<S: LockStore> Subject<S> {
     /// Polls with the second client until it acquires `key`. The current lease should expire in
     /// `ttl`.
     pub(super) async fn take_over(&self, key: &str, ttl: Duration) -> Verdict<(String, Fence)> {
-        let (token, limit) = (new_token(), Instant::now() + ttl + MAX_LATENESS);
+        let (token, limit) = (new_token(), self.latest_expiry(ttl));
         loop {
             let is_last = Instant::now() > limit;
             if let Some(fence) = self.second.try_acquire(key, &token, LONG_TTL).await? {
@@ -83,7 +94,9 @@ impl<S: LockStore> Subject<S> {
 }
 
 pub(super) fn not_expired(ttl: Duration) -> String {
-    format!("a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired")
+    format!(
+        "a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired; if the store has a minimum ttl, use `check_with_min_ttl`"
+    )
 }
 
 /// Wraps a store, so that an error or a timeout fails the test.
