@@ -61,6 +61,7 @@ pub mod cancellation;
 pub mod cluster_group;
 pub mod config;
 pub mod contest;
+pub mod etcd;
 pub mod history;
 pub mod kubernetes;
 pub mod load;

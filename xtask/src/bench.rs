@@ -142,7 +142,15 @@ fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Ve
 /// When one of them has something to say.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["fmt", "--check", "--manifest-path"]).arg(MANIFEST))?;
-    let warnings = ["--locked", "--all-targets", "--features=stores", "--", "-D", "warnings"];
+    crate::etcd::provide(shell)?;
+    let warnings = [
+        "--locked",
+        "--all-targets",
+        "--features=stores,etcd",
+        "--",
+        "-D",
+        "warnings",
+    ];
     shell.run(cargo(shell, "clippy").args(warnings))?;
     shell.run(cargo(shell, "test").arg("--locked"))
 }
@@ -173,9 +181,17 @@ fn built(shell: &Shell) -> PathBuf {
     shell.target().join("bench-build")
 }
 
-/// Runs the rows for SQLite and Kubernetes. They have a program of their own, which prints its
+/// Runs the rows for etcd, SQLite and Kubernetes. They have programs of their own, which print their
 /// results.
 fn stores(shell: &Shell, flags: &Flags) -> Result<()> {
+    if flags.may_select("store-etcd") {
+        let mut command = cargo(shell, "run");
+        command.args(["--release", "--features", "etcd", "--bin", "lock-bench-etcd"]);
+        shell.run(command.env("ETCD_BIN", crate::etcd::provide(shell)?))?;
+        if !flags.may_select("store-kubernetes") {
+            return Ok(());
+        }
+    }
     let mut command = cargo(shell, "run");
     command.args(["--release", "--features", "stores", "--bin", "lock-bench-stores", "--"]);
     if flags.may_select("store-kubernetes") {

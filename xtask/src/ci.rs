@@ -6,7 +6,7 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{accounts, bench, changes, dependencies, instructions, kubernetes, packages, programs, readme, test};
+use crate::{accounts, bench, changes, dependencies, etcd, instructions, kubernetes, packages, programs, readme, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -64,12 +64,22 @@ const KUBERNETES: &[&str] = &[
     "xtask/src/kubernetes.rs",
 ];
 
+/// The same for `lock-etcd`.
+const ETCD: &[&str] = &[
+    "lock-etcd",
+    "lock-runtime/src/store",
+    "lock-runtime/src/backend/custom",
+    "tests/src/etcd.rs",
+    "tests/src/contest.rs",
+    "xtask/src/etcd.rs",
+];
+
 /// These build in directories of their own and depend on no timing, so they can use the processor
 /// while the tests wait.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 29] = [
+const STEPS: [Step; 30] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, |shell| clippy_with(shell, "")),
@@ -86,6 +96,7 @@ const STEPS: [Step; 29] = [
         programs::payments(shell, 300)
     }),
     ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
+    ("etcd", When::Changed(ETCD), etcd::check),
     ("newest kube", When::Thorough, dependencies::newest_kube),
     ("feature sets", When::Thorough, feature_sets),
     ("seeds of all tests", When::Thorough, simulation_tests),
@@ -194,6 +205,7 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--locked",
         "--workspace",
         "--exclude=lock-kubernetes",
+        "--exclude=lock-etcd",
         "--all-targets",
         "--test",
         "ui",
@@ -202,6 +214,17 @@ fn clippy(shell: &Shell) -> Result<()> {
         "warnings",
     ];
     shell.run(&mut shell.cargo(arguments))
+}
+
+/// Runs clippy and rustdoc for a package that the other steps leave out.
+///
+/// # Errors
+/// When either has something to say.
+pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
+    let mut clippy = shell.cargo(["clippy", "--package", package, "--all-targets"]);
+    shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
+    let mut doc = shell.cargo(["doc", "--package", package, "--no-deps", "--lib", "--examples"]);
+    shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
@@ -227,13 +250,20 @@ fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
 /// With `--examples` the dependencies have the features that they had for clippy, so they are not
 /// checked again.
 fn documentation(shell: &Shell) -> Result<()> {
-    let mut command = shell.cargo(["doc", "--workspace", "--exclude=lock-kubernetes", "--no-deps"]);
+    let mut command = shell.cargo([
+        "doc",
+        "--workspace",
+        "--exclude=lock-kubernetes",
+        "--exclude=lock-etcd",
+        "--no-deps",
+    ]);
     command.args(["--lib", "--examples"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 /// Nobody reads their documentation, but its links should hold.
 fn programs_documentation(shell: &Shell) -> Result<()> {
+    etcd::provide(shell)?;
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
@@ -263,6 +293,7 @@ fn soak(shell: &Shell) -> Result<()> {
 /// The libraries as crates.io would get them, built from there. A change that is not committed yet
 /// may be checked, hence `--allow-dirty`.
 fn package(shell: &Shell) -> Result<()> {
+    etcd::provide(shell)?;
     let arguments = [
         "package",
         "--allow-dirty",
@@ -272,6 +303,8 @@ fn package(shell: &Shell) -> Result<()> {
         "lock-runtime",
         "--package",
         "lock-kubernetes",
+        "--package",
+        "lock-etcd",
     ];
     shell.run(&mut shell.cargo(arguments))
 }

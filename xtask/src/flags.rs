@@ -27,6 +27,10 @@ pub(crate) enum Task {
     /// The servers are installed from conda-forge into target/servers, and run on 127.0.0.1 without
     /// a container.
     Kubernetes(kubernetes::Flags),
+    /// Run the tests of lock-etcd on real clusters
+    ///
+    /// The servers are unpacked from Debian's packages into target/servers, and run on 127.0.0.1.
+    Etcd(crate::etcd::Flags),
     /// Run the compile-time tests and the snapshots of expansions
     Ui {
         /// Accept the new output: write it over the expected one

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 
 use crate::shell::Shell;
-use crate::{packages, servers};
+use crate::{ci, packages, servers};
 
 pub(crate) const PACKAGE: &str = "lock-kubernetes";
 const SERVER_PACKAGES: [&str; 3] = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"];
@@ -80,9 +80,6 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
 /// # Errors
 /// When clippy or rustdoc has something to say, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
-    let mut clippy = shell.cargo(["clippy", "--package", PACKAGE, "--all-targets"]);
-    shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
-    let mut doc = shell.cargo(["doc", "--package", PACKAGE, "--no-deps", "--lib", "--examples"]);
-    shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
+    ci::lint_package(shell, PACKAGE)?;
     run(shell, &Flags::default())
 }

@@ -5,6 +5,7 @@ mod bench;
 mod changes;
 mod ci;
 mod dependencies;
+mod etcd;
 mod expand;
 mod flags;
 mod fuzz;
@@ -44,6 +45,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Test { server: None } => test::run(&shell),
         Task::Test { server: Some(name) } => test::run_on(&shell, &name),
         Task::Kubernetes(flags) => kubernetes::run(&shell, &flags),
+        Task::Etcd(flags) => etcd::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
         Task::Expand { file } => expand::run(&shell, &file),
         Task::Sim(flags) => programs::simulation(&shell, &flags.arguments),

@@ -18,6 +18,12 @@ pub(crate) const POSTGRES: &[Program] = &[
 ];
 /// Shifts the clock of a process.
 pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
+/// Builds etcd-client, and downloads etcd.
+pub(crate) const ETCD: &[Program] = &[
+    ("protoc", "protobuf-compiler"),
+    ("protoc", "libprotobuf-dev"),
+    ("curl", "curl"),
+];
 /// For all tests.
 pub(crate) const ALL: &[Program] = &[
     ("redis-server", "redis-server"),

@@ -11,9 +11,14 @@ use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
 /// The same for every run: with other packages, cargo would build the libraries again with other
-/// features. The models do not link the library, and Kubernetes needs servers of its own, so
-/// both are steps of `cargo xtask ci`.
-const PACKAGES: [&str; 3] = ["--workspace", "--exclude=lock-models", "--exclude=lock-kubernetes"];
+/// features. The models do not link the library, and Kubernetes and etcd need servers of their own,
+/// so they are steps of `cargo xtask ci`.
+const PACKAGES: [&str; 4] = [
+    "--workspace",
+    "--exclude=lock-models",
+    "--exclude=lock-kubernetes",
+    "--exclude=lock-etcd",
+];
 
 /// The test programs that run on every backend.
 const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "queue", "faults"];
@@ -28,7 +33,7 @@ const THREADS: &str = "12";
 pub(crate) fn run(shell: &Shell) -> Result<()> {
     let missing = packages::missing(shell, packages::ALL);
     println!("cargo xtask test: the tests of the workspace, doctests and examples included, without retries");
-    println!("  `cargo xtask ui` runs the compile-fail tests, `cargo xtask kubernetes` those of lock-kubernetes");
+    println!("  `cargo xtask ui` runs the compile-fail tests, `cargo xtask kubernetes` and `etcd` those of the stores");
     println!("  {}", missing.describe());
     missing.provide(shell)?;
     let has_nextest = shell.succeeds(&mut shell.cargo(["nextest", "--version"]));

@@ -31,6 +31,7 @@ fn main() -> ExitCode {
         ["contend", ref arguments @ ..] => contend::run(arguments),
         ["cron", url, expression, log] => periodic::cron(url, expression, log),
         ["exit", ref arguments @ ..] => exit::run(arguments),
+        ["etcd"] => stores::serve_etcd(),
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
@@ -38,7 +39,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | distributed-lock | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | distributed-lock | etcd | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
         ),
     }
     ExitCode::SUCCESS

@@ -1,5 +1,6 @@
 //! The roles for stores other than the built-in backends.
 
+use lock_tests::etcd::{self, EtcdCluster};
 use lock_tests::kubernetes::ApiServer;
 
 /// Runs a Kubernetes API server until the standard input ends, or the process is killed.
@@ -11,6 +12,15 @@ pub(crate) fn serve_kubernetes() {
         "  export PATH=\"{}:$PATH\"",
         lock_tests::kubernetes::programs().display()
     );
+    std::io::stdin().read_line(&mut String::new()).unwrap();
+}
+
+/// Runs an etcd cluster of three in the same way.
+pub(crate) fn serve_etcd() {
+    let cluster = EtcdCluster::start(3, &[]);
+    println!("The cluster runs until you press Enter. In another terminal:\n");
+    println!("  export ETCDCTL_ENDPOINTS={}", cluster.endpoints().join(","));
+    println!("  export PATH=\"{}:$PATH\"", etcd::programs().display());
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }
 

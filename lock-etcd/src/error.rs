@@ -1,0 +1,39 @@
+//! Tells the errors that only an operator can fix from those that another attempt may not get.
+
+use etcd_client::Error;
+use lock_runtime::store::StoreError;
+
+const LOG_IN: &str = "pass the right user and password with `ConnectOptions::with_user`";
+
+/// Parts of etcd's messages, each with its cure. etcd's own client also goes by the message,
+/// because the gRPC codes are ambiguous (`rpctypes/error.go`).
+const CURES: [(&str, &str); 4] = [
+    (
+        "database space exceeded",
+        "run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, and start etcd with `--auto-compaction-retention`",
+    ),
+    (
+        "permission denied",
+        "run `etcdctl role grant-permission ROLE --prefix=true readwrite NAMESPACE`, with the manager's namespace (by default `lock:`)",
+    ),
+    ("authentication failed", LOG_IN),
+    ("user name is empty", LOG_IN),
+];
+
+pub(crate) fn classify(error: Error) -> StoreError {
+    match &error {
+        Error::GRpcStatus(status) => match CURES.iter().find(|(text, _)| status.message().contains(text)) {
+            Some((_, cure)) => StoreError::permanent(format!("{}; {cure}", status.message())),
+            None => {
+                // The client's own text is a dump of the status, and leaves out its cause.
+                let cause = std::iter::successors(std::error::Error::source(status), |cause| cause.source()).last();
+                let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
+                StoreError::new(format!("a request to etcd failed: {}{cause}", status.message()))
+            }
+        },
+        Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::TransportError(_) => StoreError::permanent(format!(
+            "an etcd endpoint or its TLS settings cannot be used ({error}); write `http://host:2379`, or `https://host:2379` with the feature `tls-ring`"
+        )),
+        _ => StoreError::new(error),
+    }
+}

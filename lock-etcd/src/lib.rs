@@ -1,0 +1,15 @@
+//! etcd as a [`LockStore`](lock_runtime::store::LockStore).
+//!
+#![doc = include_str!("../README.md")]
+#![cfg_attr(
+    test,
+    allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests may panic")
+)]
+
+mod error;
+mod members;
+mod store;
+
+/// The client library, for its [`ConnectOptions`](etcd_client::ConnectOptions).
+pub use etcd_client;
+pub use store::EtcdStore;

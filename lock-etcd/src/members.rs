@@ -1,0 +1,93 @@
+//! Sends each request to one member of the cluster, and to the next if that one fails or is slow.
+//!
+//! etcd-client's own load balancer picks members at random, so with one of three cut off, a third
+//! of all requests would fail.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use etcd_client::{Client, ConnectOptions};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use lock_runtime::store::StoreError;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use crate::error::classify;
+
+/// A request without a reply is also sent to the next member after this time.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// How often an idle connection is checked, and how long a check or a connect may take. etcd closes
+/// connections that check more often than every 5 s (`--grpc-keepalive-min-time`).
+const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3));
+/// The application's client may choose another member for each of these attempts.
+const ATTEMPTS_WITH_CLIENT: usize = 3;
+
+pub(crate) struct Members {
+    /// Each client is created on first use, so that its tasks run on the store's thread, where the
+    /// application cannot block them.
+    clients: Vec<(String, OnceCell<Client>)>,
+    options: ConnectOptions,
+    /// The index of the member that has replied last.
+    preferred: AtomicUsize,
+}
+
+impl Members {
+    pub(crate) fn new(endpoints: &[String], options: ConnectOptions) -> Self {
+        let options = options
+            // Otherwise a member that is cut off keeps requests and watches waiting.
+            .with_require_leader(true)
+            .with_keep_alive(KEEP_ALIVE.0, KEEP_ALIVE.1)
+            .with_keep_alive_while_idle(false)
+            .with_connect_timeout(KEEP_ALIVE.1)
+            .with_auto_token_refresh(true);
+        Self {
+            clients: endpoints.iter().map(|url| (url.clone(), OnceCell::new())).collect(),
+            options,
+            preferred: AtomicUsize::new(0),
+        }
+    }
+
+    pub(crate) fn of_client(client: &Client) -> Self {
+        Self {
+            clients: vec![(String::new(), client.clone().into()); ATTEMPTS_WITH_CLIENT],
+            options: ConnectOptions::new(),
+            preferred: AtomicUsize::new(0),
+        }
+    }
+
+    /// Returns the first success, the first permanent error, or else the last error. `request` may
+    /// take effect on several members, in any order, also after this method has returned.
+    pub(crate) async fn send<T, F>(&self, request: impl Fn(Client) -> F) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, etcd_client::Error>>,
+    {
+        let attempt = async |index: usize| {
+            let (endpoint, client) = &self.clients[index];
+            let connect = || Client::connect([endpoint], Some(self.options.clone()));
+            let client = client.get_or_try_init(connect).await?;
+            request(client.clone()).await.map(|reply| (index, reply))
+        };
+        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.clients.len());
+        let mut untried = (first..first + count).map(|index| index % count);
+        let mut attempts = FuturesUnordered::new();
+        let mut last_error = StoreError::permanent("the list of etcd endpoints is empty");
+        loop {
+            attempts.extend(untried.next().map(attempt));
+            match timeout(HEDGE_DELAY, attempts.next()).await {
+                Ok(Some(Ok((index, reply)))) => {
+                    if index != first {
+                        self.preferred.store(index, Ordering::Relaxed);
+                    }
+                    return Ok(reply);
+                }
+                Ok(Some(Err(error))) => match classify(error) {
+                    error if error.is_permanent() => return Err(error),
+                    error => last_error = error,
+                },
+                Ok(None) => return Err(last_error),
+                Err(_is_slow) => {}
+            }
+        }
+    }
+}

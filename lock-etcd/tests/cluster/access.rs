@@ -1,0 +1,106 @@
+//! Logins, TLS, and the errors that name their cure.
+
+use lock_etcd::EtcdStore;
+use lock_etcd::etcd_client::{Certificate, Client, ConnectOptions, TlsOptions};
+use lock_tests::Authority;
+use lock_tests::etcd::{EtcdCluster, programs};
+use lock_tests::server::unused_port;
+use lock_tests::traces::Traces;
+
+use crate::support::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_needs_password_and_permission_and_survives_restart() {
+    let mut cluster = EtcdCluster::start(1, &["--bcrypt-cost=4"]);
+    for command in [
+        "user add root:root",
+        "user grant-role root root",
+        "role add shop",
+        "role grant-permission shop --prefix=true readwrite lock:a",
+        "user add shop:secret",
+        "user grant-role shop shop",
+        "auth enable",
+    ] {
+        cluster.etcdctl(command);
+    }
+    let endpoints = cluster.endpoints();
+    let log_in = |password| EtcdStore::connect(&endpoints, Some(ConnectOptions::new().with_user("shop", password)));
+    assert_says(&log_in("wrong").await.unwrap_err(), "`ConnectOptions::with_user`");
+    let anonymous = manager(store(&cluster).await).lock("a").acquire().await;
+    assert_says(&anonymous.unwrap_err(), "`ConnectOptions::with_user`");
+    let locks = manager(log_in("secret").await.unwrap());
+    assert_says(
+        &locks.lock("b").acquire().await.unwrap_err(),
+        "etcdctl role grant-permission",
+    );
+    let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
+    // This ends the session's token.
+    cluster.restart(0);
+    cluster.until_healthy();
+    guard.extend().await.unwrap();
+    assert!(locks.inspect("a").await.unwrap().is_some());
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_verifies_the_server() {
+    let (authority, folder, port) = (Authority::new(), tempfile::tempdir().unwrap(), unused_port());
+    let identity = authority.identity(&["localhost"]);
+    let [certificate, key] = [("cert", identity.certificate), ("key", identity.key)].map(|(name, pem)| {
+        std::fs::write(folder.path().join(name), pem).unwrap();
+        format!("--{name}-file={}", folder.path().join(name).display())
+    });
+    let listen = format!("--listen-client-urls=https://127.0.0.1:{port},CLIENT_URL");
+    let _cluster = EtcdCluster::start(1, &[&certificate, &key, &listen]);
+    let connect = |authority: &Authority| {
+        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(authority.pem()));
+        EtcdStore::connect(
+            [format!("https://localhost:{port}")],
+            Some(ConnectOptions::new().with_tls(tls)),
+        )
+    };
+    assert_says(&connect(&Authority::new()).await.unwrap_err(), "certificate");
+    manager(connect(&authority).await.unwrap())
+        .lock("a")
+        .run(async {})
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_quota_fails_new_calls_but_not_renewals_and_releases() {
+    let cluster = EtcdCluster::start(1, &["--quota-backend-bytes=1000000"]);
+    let locks = manager(store(&cluster).await);
+    let guard = locks.lock("held").acquire().await.unwrap();
+    let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
+    while client.put("ballast", vec![0; 100_000], None).await.is_ok() {}
+    let call = lock_tests::within(SOON, "the error", locks.lock("a").wait(LONG).acquire());
+    assert_says(&call.await.unwrap_err(), "etcdctl alarm disarm");
+    guard.extend().await.unwrap();
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_server_causes_a_warning() {
+    let (traces, cluster) = (
+        Traces::of_process(),
+        EtcdCluster::start_program(&programs().join("old/etcd"), 1, &[]),
+    );
+    manager(store(&cluster).await).lock("a").run(async {}).await.unwrap();
+    assert_eq!(
+        traces.events(|event| event.fields.say("can revoke live leases")).len(),
+        1
+    );
+}
+
+#[tokio::test]
+async fn wrong_endpoints_fail_connect() {
+    let closed = format!("http://127.0.0.1:{}", unused_port());
+    let connect = async |endpoints: &[&str]| EtcdStore::connect(endpoints.to_vec(), None).await.unwrap_err();
+    assert_says(&connect(&[]).await, "is empty");
+    assert_says(
+        &connect(&[&closed, "http://a:1,http://b:1"]).await,
+        "endpoint 2 is malformed",
+    );
+    assert_says(&connect(&[&closed]).await, "refused");
+}

@@ -1,0 +1,83 @@
+//! Members that fail, and requests that arrive late.
+
+use std::time::{Duration, Instant};
+
+use lock_etcd::EtcdStore;
+use lock_runtime::store::{LockStore, Ownership};
+use lock_tests::etcd::EtcdCluster;
+use lock_tests::eventually;
+
+use crate::support::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_and_leases_survive_failure_of_the_member_in_use() {
+    let faults: [fn(&mut EtcdCluster, usize); 3] = [
+        EtcdCluster::kill,
+        |cluster, index| cluster.process(index).pause(),
+        |cluster, index| cluster.isolate(Some(index)),
+    ];
+    for fault in faults {
+        let mut cluster = EtcdCluster::start(3, &[]);
+        let (follower, mut endpoints) = ((cluster.leader() + 1) % 3, cluster.endpoints());
+        endpoints.rotate_left(follower);
+        let locks = manager(EtcdStore::connect(&endpoints, None).await.unwrap());
+        let guard = locks.lock("held").acquire().await.unwrap();
+        fault(&mut cluster, follower);
+        for number in 0..20 {
+            let call = locks.lock(number.to_string()).try_acquire().await;
+            call.unwrap().unwrap().release().await.unwrap();
+        }
+        guard.extend().await.unwrap();
+        EtcdStore::connect(&endpoints, None).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_is_cut_off_confirms_no_renewal() {
+    let cluster = EtcdCluster::start(3, &[]);
+    let leader = cluster.leader();
+    let store = EtcdStore::connect([&cluster.endpoints()[leader]], None).await.unwrap();
+    store.try_acquire("a", "token", LONG).await.unwrap().unwrap();
+    cluster.isolate(Some(leader));
+    store.renew("a", "token", LONG).await.unwrap_err();
+}
+
+/// The delayed request is the one that moves the key to a lease with the new ttl.
+#[tokio::test(flavor = "multi_thread")]
+async fn late_renewal_does_not_shorten_a_later_one() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let proxies = proxies(&cluster);
+    let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);
+    direct.try_acquire("a", "the token", SOON).await.unwrap().unwrap();
+    proxies[0].freeze_before_the(1, "the token");
+    let overtake = async {
+        eventually("the write is held back", SOON, async || proxies[0].is_frozen()).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        let sent = Instant::now();
+        assert_eq!(direct.renew("a", "the token", LONG).await.unwrap(), Ownership::Held);
+        proxies[0].thaw();
+        sent
+    };
+    let (late, sent) = tokio::join!(delayed.renew("a", "the token", LONG), overtake);
+    assert_eq!(late.unwrap(), Ownership::Held);
+    // etcd reports whole seconds.
+    let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + Duration::from_secs(1);
+    assert!(remaining + sent.elapsed() >= LONG, "{remaining:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_replies_cause_no_false_conflict_and_no_false_loss() {
+    let cluster = EtcdCluster::start(3, &[]);
+    let proxies = proxies(&cluster);
+    let store = store_behind(&proxies).await;
+    proxies[0].lose_reply_to("the token");
+    assert!(store.try_acquire("a", "the token", LONG).await.unwrap().is_some());
+    proxies[1].lose_reply_to("the token");
+    let released = store.release("a", "the token").await;
+    assert!(matches!(released, Ok(Ownership::Held) | Err(_)), "{released:?}");
+    assert_eq!(
+        proxies.iter().map(|proxy| proxy.lost_replies().min(1)).sum::<usize>(),
+        2
+    );
+    assert_eq!(store.inspect("a").await.unwrap(), None);
+}

@@ -1,0 +1,122 @@
+//! Conformance, what calls cost, and what operators see.
+
+use std::time::{Duration, Instant};
+
+use lock_etcd::EtcdStore;
+use lock_etcd::etcd_client::Client;
+use lock_runtime::store::conformance::{check, check_with_min_ttl};
+use lock_tests::etcd::EtcdCluster;
+use lock_tests::{drop_at_each_await, eventually, poll_until, until_renewed};
+
+use crate::support::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_member_conforms_with_the_applications_client() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let connect = async || EtcdStore::from_client(Client::connect(cluster.endpoints(), None).await.unwrap()).await;
+    check(async || connect().await.unwrap()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_conform() {
+    let (cluster, mut first) = (EtcdCluster::start(3, &[]), 0);
+    let connect = async || {
+        let mut endpoints = cluster.endpoints();
+        endpoints.rotate_left(first);
+        first += 1;
+        EtcdStore::connect(endpoints, None).await.unwrap()
+    };
+    check(connect).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_with_long_election_timeout_conforms_given_its_min_ttl() {
+    let cluster = EtcdCluster::start(1, &["--election-timeout=10000"]);
+    check_with_min_ttl(Duration::from_secs(15), async || store(&cluster).await)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_and_waiting_calls_write_nothing() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let (holder, other) = (manager(store(&cluster).await), manager(store(&cluster).await));
+    let request = holder.lock("a").ttl(LONG).renew_every(Duration::from_millis(100));
+    let guard = request.acquire().await.unwrap();
+    let poll = Duration::from_millis(20);
+    let waiter = tokio::spawn(other.lock("a").wait(LONG).backoff(poll, poll).acquire());
+    let reads = || cluster.metric(0, "etcd_mvcc_range_total").unwrap();
+    eventually("a hundred requests without a write", SOON, async || {
+        let (writes_before, reads_before) = (writes(&cluster), reads());
+        until_renewed(guard.lease()).await;
+        eventually("a hundred requests", SOON, async || reads() > reads_before + 100.0).await;
+        writes(&cluster) == writes_before
+    })
+    .await;
+    guard.release().await.unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+    eventually("no lease is left", SOON, async || {
+        cluster.etcdctl("lease list").contains("found 0")
+    })
+    .await;
+}
+
+/// A busy machine can only add time, so one quick round is enough.
+#[tokio::test(flavor = "multi_thread")]
+async fn call_and_takeover_each_take_three_round_trips() {
+    const RTT: Duration = Duration::from_millis(200);
+    let cluster = EtcdCluster::start(1, &[]);
+    let proxies = proxies(&cluster);
+    let [holder, other] = [store_behind(&proxies).await, store_behind(&proxies).await].map(manager);
+    proxies[0].set_rtt(RTT);
+    eventually("a call takes less than four round trips", SOON, async || {
+        let began = Instant::now();
+        holder.lock("free").run(async {}).await.unwrap();
+        began.elapsed() < RTT * 4
+    })
+    .await;
+    let watchers = || cluster.metric(0, "etcd_debugging_mvcc_watcher_total").unwrap();
+    eventually("a takeover takes less than four round trips", SOON, async || {
+        let guard = holder.lock("held").acquire().await.unwrap();
+        // Without the watch, this call would not poll again in time.
+        let mut waiter = Box::pin(
+            other
+                .lock("held")
+                .wait(LONG)
+                .backoff(LONG, LONG)
+                .run(async { Instant::now() }),
+        );
+        poll_until(&mut waiter, eventually("the watch", SOON, async || watchers() == 1.0)).await;
+        let released = Instant::now();
+        let (_, acquired) = tokio::join!(guard.release(), waiter);
+        acquired.unwrap() - released < RTT * 4
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_see_and_release_each_of_several_keys() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let locks = manager(store(&cluster).await);
+    let guard = locks.lock_all(["a", "b"]).acquire().await.unwrap();
+    let listed = cluster.etcdctl("get --prefix lock:");
+    assert!(
+        listed.contains("lock:a\n") && listed.matches("web-1").count() == 2,
+        "{listed}"
+    );
+    assert_eq!(locks.inspect("b").await.unwrap().unwrap().owner(), "web-1");
+    assert!(locks.force_release("b").await.unwrap());
+    assert!(guard.extend().await.unwrap_err().is_lost());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_dropped_at_each_await_leaves_no_lock() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let proxies = proxies(&cluster);
+    let locks = manager(store_behind(&proxies).await);
+    proxies[0].set_rtt(Duration::from_millis(40));
+    let is_free = async || drop(locks.lock("a").wait(SOON).acquire().await.unwrap());
+    drop_at_each_await(|| locks.lock("a").ttl(LONG).run(async {}), is_free)
+        .await
+        .unwrap();
+}

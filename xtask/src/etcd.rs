@@ -1,0 +1,111 @@
+//! `cargo xtask etcd`: the tests of `lock-etcd`, on real clusters.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::shell::Shell;
+use crate::{ci, packages};
+
+const PACKAGE: &str = "lock-etcd";
+/// Debian's packages for x86-64, each with its SHA-256 and the subfolder for its programs. They are
+/// unpacked and not installed, because the first two are from Debian 13: conda-forge and Debian 12
+/// have no etcd with the fix for stalled leaders.
+const DEBIAN_PACKAGES: [(&str, &str, &str); 3] = [
+    (
+        "etcd-server_3.5.16-4",
+        "0875921bb0d023f2af9b8e15cdfbe417a03e65731345fb832c40f9c2dd72967b",
+        "",
+    ),
+    (
+        "etcd-client_3.5.16-4",
+        "7eb67e305ba2ce523a5a0b29bf88750ded3f724769c7111a83382b7909f9977b",
+        "",
+    ),
+    (
+        "etcd-server_3.4.23-4+b4",
+        "3a9445d4560ad6de1c375756b2a17d97713df44cbd20a658c871fe108af7ef5d",
+        "old",
+    ),
+];
+
+#[derive(Default, clap::Args)]
+pub(crate) struct Flags {
+    /// Run no tests: start a cluster of three, and print how to reach it
+    #[arg(long)]
+    serve: bool,
+    /// Run only the chaos test, for this long
+    #[arg(long, conflicts_with = "serve")]
+    minutes: Option<u64>,
+}
+
+/// Installs `protoc` and the servers unless they are there, and returns the folder of the servers.
+///
+/// # Errors
+/// When a download or the installation fails.
+pub(crate) fn provide(shell: &Shell) -> Result<PathBuf> {
+    let missing = packages::missing(shell, packages::ETCD);
+    println!("{}", missing.describe());
+    missing.provide(shell)?;
+    if let Some(folder) = std::env::var_os("ETCD_BIN") {
+        return Ok(folder.into());
+    }
+    let folder = shell.target().join("servers/etcd-3.5");
+    // Written last, so that an interrupted installation is repeated.
+    let installed = folder.join("installed");
+    if installed.exists() {
+        return Ok(folder);
+    }
+    println!(
+        "unpacking etcd from Debian into {}; set ETCD_BIN to use your own",
+        folder.display()
+    );
+    for (package, checksum, subfolder) in DEBIAN_PACKAGES {
+        let (file, programs) = (folder.join("package.deb"), folder.join(subfolder));
+        fs::create_dir_all(&programs).with_context(|| format!("cannot make {}", programs.display()))?;
+        let url = format!("http://deb.debian.org/debian/pool/main/e/etcd/{package}_amd64.deb");
+        shell.run(shell.command("curl").args(["-fsSL", &url, "-o"]).arg(&file))?;
+        let found = shell.read(shell.command("sha256sum").arg(&file))?;
+        ensure!(found.starts_with(checksum), "{url} does not have the expected checksum");
+        let unpack = r#"dpkg-deb --fsys-tarfile "$0" | tar -x -C "$1" --strip-components=3 ./usr/bin"#;
+        shell.run(shell.command("sh").args(["-c", unpack]).arg(&file).arg(&programs))?;
+    }
+    fs::write(installed, "")?;
+    Ok(folder)
+}
+
+/// # Errors
+/// When a program is missing, or a test fails.
+pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
+    let programs = provide(shell)?;
+    let cargo = |arguments: &str| -> Command {
+        let mut command = shell.cargo(arguments.split(' '));
+        command.env("ETCD_BIN", &programs);
+        command
+    };
+    if flags.serve {
+        let mut serve = cargo("run --quiet --package lock-tests --no-default-features --bin test-child etcd");
+        return shell.run(serve.stdin(Stdio::inherit()));
+    }
+    let mut chaos = cargo("test --package lock-etcd --test chaos");
+    if let Some(minutes) = flags.minutes {
+        return shell.run(chaos.env("LOCK_TESTS_SECONDS", (minutes * 60).to_string()));
+    }
+    shell.run(&mut cargo("test --package lock-etcd"))?;
+    shell.run(&mut cargo(
+        "test --package lock-etcd --test=cluster --test=quickstart -- --test-threads=4",
+    ))?;
+    shell.run(&mut chaos)
+}
+
+/// The step of `cargo xtask ci`. The other steps leave this package out, because it needs `protoc`.
+///
+/// # Errors
+/// When clippy or rustdoc has something to say, or a test fails.
+pub(crate) fn check(shell: &Shell) -> Result<()> {
+    provide(shell)?;
+    ci::lint_package(shell, PACKAGE)?;
+    run(shell, &Flags::default())
+}
