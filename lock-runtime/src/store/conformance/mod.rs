@@ -77,7 +77,7 @@ fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
 }
 
 /// Checks a store against the rules of [`LockStore`], including those of the optional methods that
-/// it implements. Takes about twenty seconds, or longer if locks expire late.
+/// it implements. Takes about half a minute, or longer if locks expire late.
 ///
 /// `connect` is called twice, to simulate two processes. Each call must return a new client of the
 /// same store. The keys begin with `conformance-` and a random part, so several runs can share a
@@ -92,7 +92,8 @@ fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
 ///   call at each of its awaits, so it finds a race between such steps only by chance.
 /// - **A request that the network delays.** Hold back a renewal's write in a proxy, let a retry
 ///   succeed, and check that the first does not shorten the lock. This matters if the server counts
-///   from when a statement was received, and the statement can wait for a row lock.
+///   from when it received a statement that can wait, or if the store expires locks over 2 s
+///   late or has few connections.
 /// - **A restart and a failover.** Locks and the counter of fencing tokens must survive both. Also
 ///   run the suite against a cluster, because a replica may serve stale reads.
 /// - **A limit on the ttl**, such as a bucket's maximum age. The suite does not wait that long.
@@ -134,7 +135,7 @@ pub async fn check_with_min_ttl<S: LockStore>(
         let reason = format!(
             "the suite cannot check a minimum ttl above {MAX_MIN_TTL:?}; configure a shorter one for this test"
         );
-        return Err(Violations(vec![("a_lock_expires", reason)]));
+        return Err(Violations(vec![("min_ttl", reason)]));
     }
     let first = Arc::new(connect().await);
     let early = Arc::new(Subject::new([Arc::clone(&first), Arc::clone(&first)], min_ttl));

@@ -14,68 +14,69 @@ use futures_util::future::{MaybeDone, maybe_done, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::subject::{CLOCK_TOLERANCE, LONG_TTL, Subject, Verdict, ensure, new_token};
+use super::races::Late;
+use super::subject::{CLOCK_TOLERANCE, LONG_TTL, SHORT_TTL, Subject, Verdict, ensure, new_token};
 use crate::store::{LockStore, Ownership};
 
 /// The most awaits of one call at which it is paused.
 const MAX_PAUSES: usize = 24;
 /// How long the other client may take before the paused call continues.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a renewal is paused. It must exceed the time by which a store expires locks late.
-const DELAY: Duration = Duration::from_secs(2);
+/// How long a renewal is paused. A store that expires locks over 2 s late can hide its effect.
+const DELAY: Duration = Duration::from_secs(3);
 
 pub(super) async fn release_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
-    overtake_with_next_holder(subject, None).await
+    ensure_held(subject, overtake_with_next_holder(subject, Late::Release).await?).await
 }
 
 pub(super) async fn renew_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key, .. } = subject;
     // A store may handle an unchanged ttl differently.
-    overtake_with_next_holder(subject, Some(LONG_TTL)).await?;
-    overtake_with_next_holder(subject, Some(Duration::from_millis(1))).await
+    let mut held = overtake_with_next_holder(subject, Late::Renew(LONG_TTL)).await?;
+    held.extend(overtake_with_next_holder(subject, Late::Renew(SHORT_TTL)).await?);
+    // A lock that has wrongly got the short ttl expires before this one.
+    first.acquire(key, SHORT_TTL).await?;
+    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
+    second.release_held(key, &token).await?;
+    ensure_held(subject, held).await
 }
 
-/// Gives the lock to another holder during a `renew` with this ttl, or else a `release`.
-async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, renewal: Option<Duration>) -> Verdict {
-    let Subject { first, second, key, .. } = subject;
+/// Gives the lock to another holder during each pause of a call. Returns the keys and the tokens of
+/// those holders.
+async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, late: Late) -> Verdict<Vec<(String, String)>> {
+    let Subject { first, second, .. } = subject;
     // The number of awaits varies, so the rule stops only after several calls have had fewer.
-    let (mut awaits, mut misses) = (0, 0);
+    let (mut held, mut awaits, mut misses) = (Vec::new(), 0, 0);
     while awaits < MAX_PAUSES && misses < 3 {
-        let (former, _) = second.acquire(key, LONG_TTL).await?;
-        let late = async {
-            match renewal {
-                Some(ttl) => first.renew(key, &former, ttl).await,
-                None => first.release(key, &former).await,
+        let (key, next) = (format!("{}-{}", subject.key, fastrand::u64(..)), new_token());
+        let (former, _) = second.acquire(&key, LONG_TTL).await?;
+        let call = async {
+            match late {
+                Late::Renew(ttl) => first.renew(&key, &former, ttl).await,
+                Late::Release => first.release(&key, &former).await,
             }
         };
-        let next = new_token();
         let take_over = async {
-            second.release(key, &former).await?;
-            second.try_acquire(key, &next, LONG_TTL).await
+            second.release(&key, &former).await?;
+            second.try_acquire(&key, &next, LONG_TTL).await
         };
-        let (was_paused, taken) = overtake(late, awaits + 1, PATIENCE, take_over).await;
+        let (was_paused, taken) = overtake(call, awaits + 1, PATIENCE, take_over).await;
         (awaits, misses) = if was_paused {
             (awaits + 1, 0)
         } else {
             (awaits, misses + 1)
         };
-        if let Ok(Some(_)) = taken {
-            // This is longer than the ttl of the late renewal.
-            sleep(Duration::from_millis(5)).await;
-            let remaining = second
-                .0
-                .inspect(key)
-                .await
-                .ok()
-                .flatten()
-                .map(|record| record.remaining);
-            let is_intact = second.release(key, &next).await? == Ownership::Held
-                && remaining.is_none_or(|remaining| remaining > LONG_TTL / 2);
-            let message = "a slow call of the former holder changed the next holder's lock; check the token and write in one atomic step";
-            ensure(is_intact, message)?;
-        } else {
-            second.release(key, &former).await?;
-            second.release(key, &next).await?;
-        }
+        held.extend(matches!(taken, Ok(Some(_))).then_some((key, next)));
+    }
+    Ok(held)
+}
+
+async fn ensure_held(subject: &Subject<impl LockStore>, held: Vec<(String, String)>) -> Verdict {
+    let message =
+        "a slow call of the former holder ended the next holder's lock; check the token and write in one atomic step";
+    for (key, token) in held {
+        subject.first.ensure_refused(&key, message).await?;
+        ensure(subject.second.release(&key, &token).await? == Ownership::Held, message)?;
     }
     Ok(())
 }
@@ -97,11 +98,13 @@ pub(super) async fn a_late_renew_does_not_undo_a_later_one(subject: &Subject<imp
             return Ok(());
         }
         // The first renewal's ttl has ended by now, and that of the retry has not.
-        sleep_until(sent + ttl - DELAY / 3).await;
-        let other = new_token();
-        let is_taken = matches!(second.try_acquire(&key, &other, ttl).await, Ok(Some(_)));
-        let message = "a slow `renew` made the lock expire sooner than its retry had promised; count the ttl from the write, or write only if the record is unchanged";
-        ensure(!is_taken || sent.elapsed() + CLOCK_TOLERANCE >= ttl, message)
+        for margin in [DELAY / 2, DELAY / 4, DELAY / 16] {
+            sleep_until(sent + ttl - margin).await;
+            let is_taken = matches!(second.try_acquire(&key, &new_token(), ttl).await, Ok(Some(_)));
+            let message = "a slow `renew` made the lock expire sooner than its retry had promised; count the ttl from the write, or write only if the record is unchanged";
+            ensure(!is_taken || sent.elapsed() + CLOCK_TOLERANCE >= ttl, message)?;
+        }
+        Ok(())
     };
     try_join_all((1..=MAX_PAUSES).map(case)).await.map(drop)
 }

@@ -15,10 +15,11 @@ const DURATION: Duration = Duration::from_secs(3);
 const MAX_ROUNDS: usize = 100;
 const RACERS: usize = 4;
 
+/// A former holder's call.
 #[derive(Clone, Copy)]
-enum Late {
+pub(super) enum Late {
     Release,
-    Renew,
+    Renew(Duration),
 }
 
 pub(super) async fn a_late_release_does_not_affect_the_next_holder(subject: &Subject<impl LockStore>) -> Verdict {
@@ -26,7 +27,7 @@ pub(super) async fn a_late_release_does_not_affect_the_next_holder(subject: &Sub
 }
 
 pub(super) async fn a_late_renew_does_not_affect_the_next_holder(subject: &Subject<impl LockStore>) -> Verdict {
-    race_with_the_next_holder(subject, Late::Renew).await
+    race_with_the_next_holder(subject, Late::Renew(Duration::from_millis(1))).await
 }
 
 /// Races a former holder's late requests, such as retries, against the next holder's acquire.
@@ -42,7 +43,7 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
             stagger().await;
             match late {
                 Late::Release => first.release(key, &former).await,
-                Late::Renew => first.renew(key, &former, Duration::from_millis(1)).await,
+                Late::Renew(ttl) => first.renew(key, &former, ttl).await,
             }
         };
         let next_holder = async |_| {
