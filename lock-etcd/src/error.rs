@@ -10,7 +10,7 @@ const LOG_IN: &str = "pass the right user and password with `ConnectOptions::wit
 const CURES: [(&str, &str); 4] = [
     (
         "database space exceeded",
-        "run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, and start etcd with `--auto-compaction-retention`",
+        "run `etcdctl compact` with the revision from `etcdctl endpoint status -w json`, then `etcdctl defrag` on one member at a time, and `etcdctl alarm disarm`; to prevent this, start etcd with `--auto-compaction-retention`",
     ),
     (
         "permission denied",
@@ -19,6 +19,10 @@ const CURES: [(&str, &str); 4] = [
     ("authentication failed", LOG_IN),
     ("user name is empty", LOG_IN),
 ];
+
+pub(crate) fn says(error: &Error, text: &str) -> bool {
+    matches!(error, Error::GRpcStatus(status) if status.message().contains(text))
+}
 
 pub(crate) fn classify(error: Error) -> StoreError {
     match &error {

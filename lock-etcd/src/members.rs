@@ -13,15 +13,19 @@ use lock_runtime::store::StoreError;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use crate::error::classify;
+use crate::error::{classify, says};
 
-/// A request without a reply is also sent to the next member after this time.
-const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// How often an idle connection is checked, and how long a check or a connect may take. etcd closes
-/// connections that check more often than every 5 s (`--grpc-keepalive-min-time`).
-const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3));
-/// The application's client may choose another member for each of these attempts.
-const ATTEMPTS_WITH_CLIENT: usize = 3;
+/// A request without a reply is also sent to the next member after this time. The manager
+/// waits twice as long for a release.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// How often a connection with open requests is checked. etcd closes connections that check more
+/// often than every 5 s (`--grpc-keepalive-min-time`).
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long such a check, or a connect, may take.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// A request is sent this often at most, or once to each member. It goes round more than once,
+/// because members drop what they get during an election.
+const MAX_ATTEMPTS: usize = 6;
 
 pub(crate) struct Members {
     /// Each client is created on first use, so that its tasks run on the store's thread, where the
@@ -37,9 +41,9 @@ impl Members {
         let options = options
             // Otherwise a member that is cut off keeps requests and watches waiting.
             .with_require_leader(true)
-            .with_keep_alive(KEEP_ALIVE.0, KEEP_ALIVE.1)
+            .with_keep_alive(PING_INTERVAL, CONNECTION_TIMEOUT)
             .with_keep_alive_while_idle(false)
-            .with_connect_timeout(KEEP_ALIVE.1)
+            .with_connect_timeout(CONNECTION_TIMEOUT)
             .with_auto_token_refresh(true);
         Self {
             clients: endpoints.iter().map(|url| (url.clone(), OnceCell::new())).collect(),
@@ -50,7 +54,7 @@ impl Members {
 
     pub(crate) fn of_client(client: &Client) -> Self {
         Self {
-            clients: vec![(String::new(), client.clone().into()); ATTEMPTS_WITH_CLIENT],
+            clients: vec![(String::new(), client.clone().into())],
             options: ConnectOptions::new(),
             preferred: AtomicUsize::new(0),
         }
@@ -66,12 +70,22 @@ impl Members {
             let (endpoint, client) = &self.clients[index];
             let connect = || Client::connect([endpoint], Some(self.options.clone()));
             let client = client.get_or_try_init(connect).await?;
-            request(client.clone()).await.map(|reply| (index, reply))
+            let mut reply = request(client.clone()).await;
+            // Each change of a user or a role outdates all JWTs. The client renews only expired
+            // ones.
+            if reply
+                .as_ref()
+                .is_err_and(|error| says(error, "revision of auth store is old"))
+            {
+                client.refresh_token().await?;
+                reply = request(client.clone()).await;
+            }
+            reply.map(|reply| (index, reply))
         };
         let (first, count) = (self.preferred.load(Ordering::Relaxed), self.clients.len());
-        let mut untried = (first..first + count).map(|index| index % count);
+        let mut untried = (first..first + count.max(MAX_ATTEMPTS)).map(|index| index % count);
         let mut attempts = FuturesUnordered::new();
-        let mut last_error = StoreError::permanent("the list of etcd endpoints is empty");
+        let mut last_error = StoreError::new("no etcd member was asked");
         loop {
             attempts.extend(untried.next().map(attempt));
             match timeout(HEDGE_DELAY, attempts.next()).await {

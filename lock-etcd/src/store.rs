@@ -3,32 +3,42 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, Error, KeyValue, LeaseGrantOptions, PutOptions, Txn, TxnOp,
-    TxnOpResponse, TxnResponse, WatchFilterType, WatchOptions,
+    Client, Compare, CompareOp, ConnectOptions, Error, KeyValue, LeaseGrantOptions, PutOptions, ResponseHeader, Txn,
+    TxnOp, TxnOpResponse, TxnResponse, WatchFilterType, WatchOptions,
 };
 use lock_runtime::Fence;
 use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
 use tokio::time::timeout;
 
+use crate::check::check_members;
+use crate::error::{classify, says};
 use crate::members::Members;
 
-/// The limit for connecting, and for revoking a lease in the background.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The bits of a lease's id that hold the requested ttl in seconds, unless it is too long. etcd may
-/// grant more than was requested, so its own record does not tell whether a renewal wants another
-/// ttl.
-const TTL_BITS: i64 = 0xFFFF;
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A lease's id is random but for its *label*: the requested ttl in seconds, and the low bits of
+/// the Raft term. A lease is kept alive only while its label is current, and is otherwise replaced.
+///
+/// - etcd may grant more than was requested, so its own record does not show a change of the ttl.
+/// - A leader that was paused can revoke the leases that have expired in its view, although its
+///   successor has renewed them (seen on 3.5.16 and 3.5.30). It does not know those of later terms.
+const LABEL_MASK: i64 = 0xFF_FFFF;
+/// The part of the label that holds the ttl. A lease with a longer one is always replaced.
+const TTL_MASK: i64 = 0xFFFF;
 
 /// Locks in an etcd cluster, for
 /// [`LockManagerBuilder::store`](lock_runtime::LockManagerBuilder::store). Cheap to clone.
+///
+/// Its connections run on the runtime of its first request, so leave that request to the manager.
 #[derive(Clone)]
 pub struct EtcdStore {
     members: Arc<Members>,
+    /// The Raft term of the last reply.
+    term: Arc<AtomicU64>,
     /// How many calls of `released` wait for each key. Such a key is probably held.
     watched: Arc<Mutex<HashMap<String, usize>>>,
 }
@@ -52,7 +62,8 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// If an endpoint is malformed, the login is rejected, or no member replies within 10 s.
+    /// If an endpoint is malformed, the login is rejected, the members belong to different
+    /// clusters, or none replies within 5 s. A single member that does not reply causes a warning.
     ///
     /// # Cancel safety
     ///
@@ -63,17 +74,10 @@ impl EtcdStore {
     ) -> Result<Self, StoreError> {
         let endpoints: Vec<_> = endpoints.into_iter().map(Into::into).collect();
         let options = options.unwrap_or_default();
-        // A typo in an endpoint must not wait for a failover to show.
-        if let Some(index) = endpoints.iter().position(|endpoint| !is_endpoint(endpoint)) {
-            let advice = "write `http://host:2379` or `https://host:2379`, one for each member, without a user";
-            return Err(StoreError::permanent(format!(
-                "etcd endpoint {} is malformed; {advice}",
-                index + 1
-            )));
-        }
         // These clients belong to the caller's runtime, so they are not kept.
-        check_server(&Members::new(&endpoints, options.clone())).await?;
-        Ok(Self::new(Members::new(&endpoints, options)))
+        let each_member = |endpoint| Members::new(std::slice::from_ref(endpoint), options.clone());
+        let term = check_members(endpoints.iter().map(each_member)).await?;
+        Ok(Self::new(Members::new(&endpoints, options), term))
     }
 
     /// Uses the application's client. Prefer [`connect`](Self::connect): this client's requests
@@ -91,16 +95,16 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// If the login is rejected, or no member replies within 10 s.
+    /// If the login is rejected, or no member replies within 5 s.
     pub async fn from_client(client: Client) -> Result<Self, StoreError> {
-        let members = Members::of_client(&client);
-        check_server(&members).await?;
-        Ok(Self::new(members))
+        let term = check_members([Members::of_client(&client)]).await?;
+        Ok(Self::new(Members::of_client(&client), term))
     }
 
-    fn new(members: Members) -> Self {
+    fn new(members: Members, term: u64) -> Self {
         Self {
             members: Arc::new(members),
+            term: Arc::new(term.into()),
             watched: Arc::default(),
         }
     }
@@ -112,12 +116,12 @@ impl EtcdStore {
         tokio::spawn(async move {
             let revoke = members.send(|mut client| async move {
                 match client.lease_revoke(lease).await {
-                    Err(error) if !is_lease_missing(&error) => Err(error),
+                    Err(error) if !says(&error, "lease not found") => Err(error),
                     _ => Ok(()),
                 }
             });
             // If this fails, the lease expires.
-            drop(timeout(TIMEOUT, revoke).await);
+            drop(timeout(REVOKE_TIMEOUT, revoke).await);
         });
     }
 
@@ -125,70 +129,128 @@ impl EtcdStore {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn renew_with(&self, mut client: Client, key: &str, token: &str, ttl: Duration) -> Result<Ownership, Error> {
-        loop {
-            let found = get(&mut client, key).await?;
-            let Some(held) = found.as_ref().filter(|held| held.value() == token.as_bytes()) else {
-                return Ok(found.map_or(Ownership::Missing, |_| Ownership::Taken));
-            };
-            if seconds(ttl) < TTL_BITS && held.lease() & TTL_BITS == seconds(ttl) {
-                // This writes nothing, and if it arrives late, it only extends the lock.
-                return match client.lease_keep_alive(held.lease()).await {
-                    Ok(_) => Ok(Ownership::Held),
-                    // Either the lock has just ended, or it has moved to another lease.
-                    Err(Error::LeaseKeepAliveError(text)) if text == "lease not found" => continue,
-                    Err(error) => Err(error),
-                };
+    /// Reads a key, and returns the Raft term too. The read is linearizable, so a member that is
+    /// cut off does not answer it.
+    async fn get(&self, key: &str) -> Result<(Option<KeyValue>, u64), StoreError> {
+        let get = |mut client: Client| async move { client.get(key, None).await };
+        let mut reply = self.members.send(get).await?;
+        Ok((reply.take_kvs().pop(), self.record_term(reply.header())))
+    }
+
+    fn record_term(&self, header: Option<&ResponseHeader>) -> u64 {
+        let term = header.map_or(0, ResponseHeader::raft_term);
+        self.term.store(term, Ordering::Relaxed);
+        term
+    }
+
+    /// Writes the key with a new lease if `condition` holds. Returns the key as it is afterwards,
+    /// and whether it has that lease.
+    async fn put_if(
+        &self,
+        condition: Compare,
+        key: &str,
+        token: &str,
+        ttl: Duration,
+    ) -> Result<(Option<KeyValue>, bool), StoreError> {
+        let grant = |mut client: Client| async move {
+            // Each `RandomState` has its own keys, which come from the operating system.
+            let random = (RandomState::new().hash_one(()) >> 1).cast_signed();
+            let id = random & !LABEL_MASK | label(self.term.load(Ordering::Relaxed), ttl);
+            client
+                .lease_grant(seconds(ttl), Some(LeaseGrantOptions::new().with_id(id)))
+                .await
+        };
+        let granted = self.members.send(grant).await?;
+        self.record_term(granted.header());
+        let lease = granted.id();
+        let put = TxnOp::put(key, token, Some(PutOptions::new().with_lease(lease)));
+        let write = &Txn::new()
+            .when([condition])
+            .and_then([put, read(key)])
+            .or_else([read(key)]);
+        let send = |mut client: Client| async move {
+            match client.txn(write.clone()).await {
+                // The lease has expired on the way, so the caller starts again.
+                Err(error) if says(&error, "lease not found") => Ok(None),
+                reply => reply.map(|reply| value_read(&reply)),
             }
-            // The new lease starts before the write. So a late write must fail, or it would replace
-            // a lease that ends later.
-            let lease = grant(&mut client, ttl).await?;
-            let is_unchanged = Compare::mod_revision(key, CompareOp::Equal, held.mod_revision());
-            let write = Txn::new().when([is_unchanged]).and_then([put(key, token, lease)]);
-            if client.txn(write).await?.succeeded() {
-                self.revoke(held.lease());
-                return Ok(Ownership::Held);
-            }
+        };
+        // After an error the write may have taken effect, so the lease must stay.
+        let held = self.members.send(send).await?;
+        let is_written = held.as_ref().is_some_and(|held| held.lease() == lease);
+        if !is_written {
             self.revoke(lease);
         }
+        Ok((held, is_written))
+    }
+
+    /// Moves a key to a new lease. Returns false if the key has changed since it was read.
+    async fn replace_lease(&self, held: &KeyValue, key: &str, token: &str, ttl: Duration) -> Result<bool, StoreError> {
+        // The new lease starts before the write. So a late write must fail, or it would replace a
+        // lease that ends later.
+        let is_unchanged = Compare::mod_revision(key, CompareOp::Equal, held.mod_revision());
+        let (_, is_replaced) = self.put_if(is_unchanged, key, token, ttl).await?;
+        if is_replaced {
+            self.revoke(held.lease());
+        }
+        Ok(is_replaced)
+    }
+
+    /// Returns false if the lease has ended. This writes nothing, and if it arrives late, it only
+    /// extends the lock.
+    async fn keep_alive(&self, lease: i64) -> Result<bool, StoreError> {
+        let keep_alive = |mut client: Client| async move {
+            match client.lease_keep_alive(lease).await {
+                Err(Error::LeaseKeepAliveError(text)) if text == "lease not found" => Ok(false),
+                reply => reply.map(|_| true),
+            }
+        };
+        self.members.send(keep_alive).await
     }
 }
 
 impl LockStore for EtcdStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
-        let members = &self.members;
+        let is_other = |held: &KeyValue| held.value() != token.as_bytes();
         // A waiter reads first, so that its polls write nothing.
-        if self.watched().contains_key(key)
-            && let Some(held) = members
-                .send(|mut client| async move { get(&mut client, key).await })
-                .await?
-        {
-            return Ok(fence_of(&held, token));
+        if self.watched().contains_key(key) && self.get(key).await?.0.as_ref().is_some_and(is_other) {
+            return Ok(None);
         }
-        let lease = members
-            .send(|mut client| async move { grant(&mut client, ttl).await })
-            .await?;
-        let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
-        let write = Txn::new().when([is_free]).and_then([put(key, token, lease), read(key)]);
-        let write = &write.or_else([read(key)]);
-        let reply = members.send(|mut client| async move { client.txn(write.clone()).await });
-        let held = reply.await.map(|reply| value_read(&reply));
-        // etcd can apply a write and then report that its quota is full.
-        let is_unused = match &held {
-            Ok(held) => held.as_ref().is_none_or(|held| held.lease() != lease),
-            Err(error) => error.is_permanent(),
-        };
-        if is_unused {
-            self.revoke(lease);
+        loop {
+            let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
+            let (Some(held), is_written) = self.put_if(is_free, key, token, ttl).await? else {
+                continue;
+            };
+            if is_other(&held) {
+                return Ok(None);
+            }
+            // An earlier call with this token may be about to revoke its lease.
+            if is_written || self.replace_lease(&held, key, token, ttl).await? {
+                // A new lease does not change this revision.
+                return Ok(Some(Fence::new(held.create_revision().unsigned_abs())));
+            }
         }
-        Ok(held?.and_then(|held| fence_of(&held, token)))
     }
 
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
-        // One member gets all requests, so the leader that has confirmed the read renews the lease.
-        self.members
-            .send(|client| self.renew_with(client, key, token, ttl))
-            .await
+        let mut kept_alive = None;
+        loop {
+            let (found, term) = self.get(key).await?;
+            let Some(held) = found.as_ref().filter(|held| held.value() == token.as_bytes()) else {
+                return Ok(found.map_or(Ownership::Missing, |_| Ownership::Taken));
+            };
+            let lease = held.lease();
+            if seconds(ttl) >= TTL_MASK || lease & LABEL_MASK != label(term, ttl) {
+                if self.replace_lease(held, key, token, ttl).await? {
+                    return Ok(Ownership::Held);
+                }
+            } else if kept_alive == Some(lease) {
+                // Only this second read shows that the leader of the lease's term has renewed it.
+                return Ok(Ownership::Held);
+            } else {
+                kept_alive = self.keep_alive(lease).await?.then_some(lease);
+            }
+        }
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
@@ -196,36 +258,39 @@ impl LockStore for EtcdStore {
         let delete = Txn::new()
             .when([is_held])
             .and_then([read(key), TxnOp::delete(key, None)]);
-        let (delete, attempts) = (delete.or_else([read(key)]), AtomicU32::new(0));
-        let send = |mut client: Client| {
-            attempts.fetch_add(1, Ordering::Relaxed);
-            let delete = delete.clone();
-            async move { client.txn(delete).await }
-        };
-        match value_read(&self.members.send(send).await?) {
-            Some(held) if held.value() == token.as_bytes() => {
-                self.revoke(held.lease());
-                Ok(Ownership::Held)
+        // The copies of this request that may have deleted the key without saying so.
+        let (delete, unanswered) = (&delete.or_else([read(key)]), &AtomicU32::new(0));
+        let send = |mut client: Client| async move {
+            unanswered.fetch_add(1, Ordering::Relaxed);
+            let reply = client.txn(delete.clone()).await;
+            if reply.as_ref().err().is_none_or(|error| says(error, "connect error")) {
+                unanswered.fetch_sub(1, Ordering::Relaxed);
             }
-            _ if attempts.into_inner() > 1 => Err(StoreError::new(
-                "the lock is released, but an etcd member did not reply, so it is unknown whether it was still held",
-            )),
-            Some(_) => Ok(Ownership::Taken),
-            None => Ok(Ownership::Missing),
-        }
+            match value_read(&reply?) {
+                Some(held) if held.value() == token.as_bytes() => {
+                    self.revoke(held.lease());
+                    Ok(Ownership::Held)
+                }
+                _ if unanswered.load(Ordering::Relaxed) > 0 => Err(Error::Internal(
+                    "a reply was lost, so it is unknown whether this caller held the lock until now".to_owned(),
+                )),
+                Some(_) => Ok(Ownership::Taken),
+                None => Ok(Ownership::Missing),
+            }
+        };
+        self.members.send(send).await
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
-        let inspect = |mut client: Client| async move {
-            let Some(held) = get(&mut client, key).await? else {
-                return Ok(None);
-            };
-            // It is negative if the lease has just ended, or the key has none.
-            let seconds = client.lease_time_to_live(held.lease(), None).await?.ttl();
-            let remaining = Duration::from_secs(seconds.try_into().unwrap_or(0));
-            Ok(Some(LockRecord::new(String::from_utf8_lossy(held.value()), remaining)))
+        let (Some(held), _) = self.get(key).await? else {
+            return Ok(None);
         };
-        self.members.send(inspect).await
+        let lease = held.lease();
+        let time_to_live = |mut client: Client| async move { client.lease_time_to_live(lease, None).await };
+        // It is negative if the lease has just ended, or the key has none.
+        let seconds = self.members.send(time_to_live).await?.ttl();
+        let remaining = Duration::from_secs(seconds.try_into().unwrap_or(0));
+        Ok(Some(LockRecord::new(String::from_utf8_lossy(held.value()), remaining)))
     }
 
     async fn released(&self, key: &str) -> Result<(), StoreError> {
@@ -242,7 +307,7 @@ impl LockStore for EtcdStore {
         let Some(mut events) = self.members.send(watch).await? else {
             return Ok(());
         };
-        while let Some(reply) = events.message().await.map_err(crate::error::classify)? {
+        while let Some(reply) = events.message().await.map_err(classify)? {
             if reply.canceled() {
                 return Err(StoreError::new(format!(
                     "etcd has ended the watch: {}",
@@ -287,68 +352,17 @@ impl Drop for Watching<'_> {
     }
 }
 
-/// Checks the login, and warns of a version in which a leader that was paused revokes live leases
-/// (etcd issue 15247).
-async fn check_server(members: &Members) -> Result<(), StoreError> {
-    let status = members.send(|mut client| async move { client.status().await });
-    let no_reply = |_| StoreError::new("no etcd member has replied; check the endpoints and the network");
-    let status = timeout(TIMEOUT, status).await.map_err(no_reply)??;
-    if revokes_live_leases(status.version()) {
-        tracing::warn!(
-            version = status.version(),
-            "this etcd can revoke live leases after its leader has stalled, so two callers can hold a lock; upgrade to 3.4.31, 3.5.13 or newer"
-        );
-    }
-    Ok(())
-}
-
-fn is_endpoint(text: &str) -> bool {
-    let address = text
-        .strip_prefix("http://")
-        .or(text.strip_prefix("https://"))
-        .unwrap_or(text);
-    let is_host =
-        |host: &str| !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c));
-    let parts = address.trim_end_matches('/').rsplit_once(':');
-    parts.is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
-}
-
-fn revokes_live_leases(version: &str) -> bool {
-    let numbers: Vec<u32> = version
-        .split(['.', '-'])
-        .map_while(|number| number.parse().ok())
-        .collect();
-    matches!(numbers[..], [3, ..4, ..] | [3, 4, ..31, ..] | [3, 5, ..13, ..])
-}
-
 /// Rounds up, because a lock must not expire early.
 fn seconds(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
-/// Creates a lease, and returns its id.
-async fn grant(client: &mut Client, ttl: Duration) -> Result<i64, Error> {
-    // Each `RandomState` has its own keys, which come from the operating system.
-    let random = (RandomState::new().hash_one(()) >> 1).cast_signed();
-    let options = LeaseGrantOptions::new().with_id(random & !TTL_BITS | seconds(ttl).min(TTL_BITS));
-    Ok(client.lease_grant(seconds(ttl), Some(options)).await?.id())
-}
-
-fn is_lease_missing(error: &Error) -> bool {
-    matches!(error, Error::GRpcStatus(status) if status.message().contains("lease not found"))
-}
-
-/// Reads a key. The read is linearizable, so a member that is cut off does not answer it.
-async fn get(client: &mut Client, key: &str) -> Result<Option<KeyValue>, Error> {
-    Ok(client.get(key, None).await?.take_kvs().pop())
+fn label(term: u64, ttl: Duration) -> i64 {
+    (term.cast_signed() << TTL_MASK.count_ones() | seconds(ttl).min(TTL_MASK)) & LABEL_MASK
 }
 
 fn read(key: &str) -> TxnOp {
     TxnOp::get(key, None)
-}
-
-fn put(key: &str, token: &str, lease: i64) -> TxnOp {
-    TxnOp::put(key, token, Some(PutOptions::new().with_lease(lease)))
 }
 
 /// Returns what the `read` of a transaction has found.
@@ -357,23 +371,4 @@ fn value_read(reply: &TxnResponse) -> Option<KeyValue> {
         TxnOpResponse::Get(mut found) => found.take_kvs().pop(),
         _ => None,
     })
-}
-
-/// Returns the fencing token if `token` is the holder. A renewal does not change this revision.
-fn fence_of(held: &KeyValue, token: &str) -> Option<Fence> {
-    (held.value() == token.as_bytes()).then(|| Fence::new(held.create_revision().unsigned_abs()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::revokes_live_leases;
-
-    #[test]
-    fn only_versions_before_the_fix_revoke_live_leases() {
-        assert_eq!(["3.3.27", "3.4.30", "3.5.12"].map(revokes_live_leases), [true; 3]);
-        assert_eq!(
-            ["3.4.31", "3.5.13", "3.6.0-rc.1", ""].map(revokes_live_leases),
-            [false; 4]
-        );
-    }
 }

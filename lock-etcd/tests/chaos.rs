@@ -67,8 +67,10 @@ fn supervise() {
     let leases = || contest::check(&std::fs::read_to_string(log.path()).unwrap()).unwrap();
     let mut until_progress = || {
         let before = leases();
-        eventually_blocking("more leases", Duration::from_secs(60), || leases() > before + 20);
-        assert!(processes.iter_mut().all(|process| process.ended().is_none()));
+        eventually_blocking("more leases", Duration::from_secs(60), || {
+            assert!(processes.iter_mut().all(|process| process.ended().is_none()));
+            leases() > before + 20
+        });
     };
 
     let (started, mut faults) = (Instant::now(), 0);
@@ -76,7 +78,7 @@ fn supervise() {
         until_progress();
         let leader = cluster.leader();
         let victim = if fastrand::bool() { leader } else { fastrand::usize(..3) };
-        let length = TTL.mul_f64(0.2 + 1.1 * fastrand::f64());
+        let length = TTL.mul_f64(0.3 + fastrand::f64());
         match faults % FAULTS {
             0 => {
                 cluster.kill(victim);
@@ -84,9 +86,10 @@ fn supervise() {
                 cluster.restart(victim);
             }
             1 => {
-                cluster.process(victim).pause();
-                sleep(length);
-                cluster.process(victim).resume();
+                // For long enough that all leases expire in the leader's view.
+                cluster.process(leader).pause();
+                sleep(TTL + length / 5);
+                cluster.process(leader).resume();
             }
             2 => {
                 cluster.isolate(Some(victim));

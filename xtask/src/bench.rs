@@ -142,7 +142,7 @@ fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Ve
 /// When one of them has something to say.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["fmt", "--check", "--manifest-path"]).arg(MANIFEST))?;
-    crate::etcd::provide(shell)?;
+    crate::etcd::provide_protoc(shell)?;
     let warnings = [
         "--locked",
         "--all-targets",

@@ -263,7 +263,7 @@ fn documentation(shell: &Shell) -> Result<()> {
 
 /// Nobody reads their documentation, but its links should hold.
 fn programs_documentation(shell: &Shell) -> Result<()> {
-    etcd::provide(shell)?;
+    etcd::provide_protoc(shell)?;
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
@@ -293,7 +293,7 @@ fn soak(shell: &Shell) -> Result<()> {
 /// The libraries as crates.io would get them, built from there. A change that is not committed yet
 /// may be checked, hence `--allow-dirty`.
 fn package(shell: &Shell) -> Result<()> {
-    etcd::provide(shell)?;
+    etcd::provide_protoc(shell)?;
     let arguments = [
         "package",
         "--allow-dirty",

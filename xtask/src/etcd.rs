@@ -31,6 +31,9 @@ const DEBIAN_PACKAGES: [(&str, &str, &str); 3] = [
     ),
 ];
 
+const OWN_SERVERS: &str =
+    "set ETCD_BIN to a folder with `etcd` and `etcdctl` 3.5.13 or newer, and an `old/etcd` before 3.4.31";
+
 #[derive(Default, clap::Args)]
 pub(crate) struct Flags {
     /// Run no tests: start a cluster of three, and print how to reach it
@@ -41,14 +44,22 @@ pub(crate) struct Flags {
     minutes: Option<u64>,
 }
 
-/// Installs `protoc` and the servers unless they are there, and returns the folder of the servers.
+/// Installs `protoc`, which builds etcd-client, unless it is there.
+///
+/// # Errors
+/// When the installation fails.
+pub(crate) fn provide_protoc(shell: &Shell) -> Result<()> {
+    let missing = packages::missing(shell, packages::ETCD);
+    println!("{}", missing.describe());
+    missing.provide(shell)
+}
+
+/// Also installs the servers unless they are there, and returns their folder.
 ///
 /// # Errors
 /// When a download or the installation fails.
 pub(crate) fn provide(shell: &Shell) -> Result<PathBuf> {
-    let missing = packages::missing(shell, packages::ETCD);
-    println!("{}", missing.describe());
-    missing.provide(shell)?;
+    provide_protoc(shell)?;
     if let Some(folder) = std::env::var_os("ETCD_BIN") {
         return Ok(folder.into());
     }
@@ -58,15 +69,15 @@ pub(crate) fn provide(shell: &Shell) -> Result<PathBuf> {
     if installed.exists() {
         return Ok(folder);
     }
-    println!(
-        "unpacking etcd from Debian into {}; set ETCD_BIN to use your own",
-        folder.display()
-    );
+    ensure!(cfg!(all(target_os = "linux", target_arch = "x86_64")), "{OWN_SERVERS}");
+    println!("unpacking etcd from Debian into {}", folder.display());
     for (package, checksum, subfolder) in DEBIAN_PACKAGES {
         let (file, programs) = (folder.join("package.deb"), folder.join(subfolder));
         fs::create_dir_all(&programs).with_context(|| format!("cannot make {}", programs.display()))?;
         let url = format!("http://deb.debian.org/debian/pool/main/e/etcd/{package}_amd64.deb");
-        shell.run(shell.command("curl").args(["-fsSL", &url, "-o"]).arg(&file))?;
+        shell
+            .run(shell.command("curl").args(["-fsSL", &url, "-o"]).arg(&file))
+            .with_context(|| format!("Debian may have replaced this version; {OWN_SERVERS}"))?;
         let found = shell.read(shell.command("sha256sum").arg(&file))?;
         ensure!(found.starts_with(checksum), "{url} does not have the expected checksum");
         let unpack = r#"dpkg-deb --fsys-tarfile "$0" | tar -x -C "$1" --strip-components=3 ./usr/bin"#;

@@ -10,8 +10,19 @@ use lock_tests::traces::Traces;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_needs_password_and_permission_and_survives_restart() {
-    let mut cluster = EtcdCluster::start(1, &["--bcrypt-cost=4"]);
+async fn user_needs_password_and_permission_and_gets_new_tokens() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key, "the key that signs tokens").unwrap();
+    log_in_with("--auth-token=simple").await;
+    log_in_with(&format!(
+        "--auth-token=jwt,sign-method=HS256,priv-key={}",
+        key.path().display()
+    ))
+    .await;
+}
+
+async fn log_in_with(tokens: &str) {
+    let mut cluster = EtcdCluster::start(1, &["--bcrypt-cost=4", tokens]);
     for command in [
         "user add root:root",
         "user grant-role root root",
@@ -26,15 +37,25 @@ async fn user_needs_password_and_permission_and_survives_restart() {
     let endpoints = cluster.endpoints();
     let log_in = |password| EtcdStore::connect(&endpoints, Some(ConnectOptions::new().with_user("shop", password)));
     assert_says(&log_in("wrong").await.unwrap_err(), "`ConnectOptions::with_user`");
-    let anonymous = manager(store(&cluster).await).lock("a").acquire().await;
-    assert_says(&anonymous.unwrap_err(), "`ConnectOptions::with_user`");
+    // Depending on the server's version, either the connect or the call fails.
+    let anonymous = async {
+        let locks = manager(
+            EtcdStore::connect(&endpoints, None)
+                .await
+                .map_err(|error| error.to_string())?,
+        );
+        locks.lock("a").acquire().await.map_err(|error| error.to_string())
+    };
+    assert_says(&anonymous.await.unwrap_err(), "`ConnectOptions::with_user`");
     let locks = manager(log_in("secret").await.unwrap());
     assert_says(
         &locks.lock("b").acquire().await.unwrap_err(),
         "etcdctl role grant-permission",
     );
     let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
-    // This ends the session's token.
+    cluster.etcdctl("--user=root:root role grant-permission shop readwrite lock:b");
+    locks.lock("b").run(async {}).await.unwrap();
+    // This ends a simple token.
     cluster.restart(0);
     cluster.until_healthy();
     guard.extend().await.unwrap();
@@ -98,9 +119,9 @@ async fn wrong_endpoints_fail_connect() {
     let closed = format!("http://127.0.0.1:{}", unused_port());
     let connect = async |endpoints: &[&str]| EtcdStore::connect(endpoints.to_vec(), None).await.unwrap_err();
     assert_says(&connect(&[]).await, "is empty");
-    assert_says(
-        &connect(&[&closed, "http://a:1,http://b:1"]).await,
-        "endpoint 2 is malformed",
-    );
+    let clusters = [(); 2].map(|()| EtcdCluster::start(1, &[]));
+    let [one, other] = clusters.each_ref().map(|cluster| cluster.endpoints().remove(0));
+    assert_says(&connect(&[&one, "http://a b"]).await, "write `http://host:2379`");
+    assert_says(&connect(&[&one, &other]).await, "different etcd clusters");
     assert_says(&connect(&[&closed]).await, "refused");
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_etcd::EtcdStore;
+use lock_etcd::etcd_client::Client;
 use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::etcd::EtcdCluster;
 use lock_tests::eventually;
@@ -30,6 +31,34 @@ async fn calls_and_leases_survive_failure_of_the_member_in_use() {
         guard.extend().await.unwrap();
         EtcdStore::connect(&endpoints, None).await.unwrap();
     }
+}
+
+/// Whether a leader that was paused revokes its leases is a race, so this test does it instead.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_survives_revocation_by_a_former_leader() {
+    let mut cluster = EtcdCluster::start(3, &[]);
+    let store = store(&cluster).await;
+    store.try_acquire("a", "token", LONG).await.unwrap().unwrap();
+    store.renew("a", "token", LONG).await.unwrap();
+    let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
+    let known_to_leader = client.get("a", None).await.unwrap().kvs()[0].lease();
+    cluster.restart(cluster.leader());
+    cluster.until_healthy();
+    assert_eq!(store.renew("a", "token", LONG).await.unwrap(), Ownership::Held);
+    let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
+    // The store may have revoked it already.
+    drop(client.lease_revoke(known_to_leader).await);
+    assert!(store.inspect("a").await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_reports_loss_although_a_member_is_down() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let down = lock_tests::etcd::url(lock_tests::server::unused_port());
+    let store = EtcdStore::connect([down, cluster.endpoints().remove(0)], None)
+        .await
+        .unwrap();
+    assert_eq!(store.release("a", "token").await.unwrap(), Ownership::Missing);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,6 +92,20 @@ async fn late_renewal_does_not_shorten_a_later_one() {
     // etcd reports whole seconds.
     let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + Duration::from_secs(1);
     assert!(remaining + sent.elapsed() >= LONG, "{remaining:?}");
+}
+
+/// A call that was refused revokes its lease, although a late copy of its write may have used it.
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_acquire_does_not_rely_on_the_earlier_lease() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let store = store(&cluster).await;
+    let lease = async || {
+        let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
+        client.get("a", None).await.unwrap().kvs()[0].lease()
+    };
+    let (fence, earlier) = (store.try_acquire("a", "token", LONG).await.unwrap(), lease().await);
+    assert_eq!(store.try_acquire("a", "token", LONG).await.unwrap(), fence);
+    assert_ne!(lease().await, earlier);
 }
 
 #[tokio::test(flavor = "multi_thread")]
