@@ -3,6 +3,7 @@
 use etcd_client::Error;
 use lock_runtime::store::StoreError;
 
+pub(crate) const OUTDATED_TOKEN: &str = "revision of auth store is old";
 const LOG_IN: &str = "pass the right user and password with `ConnectOptions::with_user`";
 
 /// Parts of etcd's messages, each with its cure. etcd's own client also goes by the message,
@@ -22,6 +23,13 @@ const CURES: [(&str, &str); 4] = [
 
 pub(crate) fn says(error: &Error, text: &str) -> bool {
     matches!(error, Error::GRpcStatus(status) if status.message().contains(text))
+}
+
+/// Returns true if the request has certainly had no effect.
+pub(crate) fn was_rejected(error: &Error) -> bool {
+    ["connect error", "no leader", OUTDATED_TOKEN]
+        .iter()
+        .any(|text| says(error, text))
 }
 
 pub(crate) fn classify(error: Error) -> StoreError {

@@ -13,7 +13,7 @@ use lock_runtime::store::StoreError;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use crate::error::{classify, says};
+use crate::error::{OUTDATED_TOKEN, classify, says};
 
 /// A request without a reply is also sent to the next member after this time. The manager
 /// waits twice as long for a release.
@@ -32,7 +32,7 @@ pub(crate) struct Members {
     /// application cannot block them.
     clients: Vec<(String, OnceCell<Client>)>,
     options: ConnectOptions,
-    /// The index of the member that has replied last.
+    /// The index of the member that is asked first.
     preferred: AtomicUsize,
 }
 
@@ -73,10 +73,7 @@ impl Members {
             let mut reply = request(client.clone()).await;
             // Each change of a user or a role outdates all JWTs. The client renews only expired
             // ones.
-            if reply
-                .as_ref()
-                .is_err_and(|error| says(error, "revision of auth store is old"))
-            {
+            if reply.as_ref().is_err_and(|error| says(error, OUTDATED_TOKEN)) {
                 client.refresh_token().await?;
                 reply = request(client.clone()).await;
             }
@@ -102,6 +99,8 @@ impl Members {
                 Ok(None) => return Err(last_error),
                 Err(_is_slow) => {}
             }
+            // Other requests need not wait for this one to find a member.
+            let _ = (self.preferred).compare_exchange(first, (first + 1) % count, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 }

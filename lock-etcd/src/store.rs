@@ -16,7 +16,7 @@ use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
 use tokio::time::timeout;
 
 use crate::check::check_members;
-use crate::error::{classify, says};
+use crate::error::{classify, says, was_rejected};
 use crate::members::Members;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -168,17 +168,19 @@ impl EtcdStore {
             .when([condition])
             .and_then([put, read(key)])
             .or_else([read(key)]);
+        let copies = &AtomicU32::new(0);
         let send = |mut client: Client| async move {
+            copies.fetch_add(1, Ordering::Relaxed);
             match client.txn(write.clone()).await {
                 // The lease has expired on the way, so the caller starts again.
                 Err(error) if says(&error, "lease not found") => Ok(None),
                 reply => reply.map(|reply| value_read(&reply)),
             }
         };
-        // After an error the write may have taken effect, so the lease must stay.
         let held = self.members.send(send).await?;
         let is_written = held.as_ref().is_some_and(|held| held.lease() == lease);
-        if !is_written {
+        // Another copy of the write may still use the lease, and a repeated call would rely on it.
+        if !is_written && copies.load(Ordering::Relaxed) == 1 {
             self.revoke(lease);
         }
         Ok((held, is_written))
@@ -218,16 +220,9 @@ impl LockStore for EtcdStore {
         }
         loop {
             let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
-            let (Some(held), is_written) = self.put_if(is_free, key, token, ttl).await? else {
-                continue;
-            };
-            if is_other(&held) {
-                return Ok(None);
-            }
-            // An earlier call with this token may be about to revoke its lease.
-            if is_written || self.replace_lease(&held, key, token, ttl).await? {
+            if let (Some(held), _) = self.put_if(is_free, key, token, ttl).await? {
                 // A new lease does not change this revision.
-                return Ok(Some(Fence::new(held.create_revision().unsigned_abs())));
+                return Ok((!is_other(&held)).then(|| Fence::new(held.create_revision().unsigned_abs())));
             }
         }
     }
@@ -263,7 +258,7 @@ impl LockStore for EtcdStore {
         let send = |mut client: Client| async move {
             unanswered.fetch_add(1, Ordering::Relaxed);
             let reply = client.txn(delete.clone()).await;
-            if reply.as_ref().err().is_none_or(|error| says(error, "connect error")) {
+            if reply.as_ref().err().is_none_or(was_rejected) {
                 unanswered.fetch_sub(1, Ordering::Relaxed);
             }
             match value_read(&reply?) {

@@ -6,7 +6,7 @@ use lock_etcd::EtcdStore;
 use lock_etcd::etcd_client::Client;
 use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::etcd::EtcdCluster;
-use lock_tests::eventually;
+use lock_tests::{Proxy, eventually};
 
 use crate::support::*;
 
@@ -94,18 +94,22 @@ async fn late_renewal_does_not_shorten_a_later_one() {
     assert!(remaining + sent.elapsed() >= LONG, "{remaining:?}");
 }
 
-/// A call that was refused revokes its lease, although a late copy of its write may have used it.
+/// A late copy may create the lock after its call was refused, and a repeated call would find it.
 #[tokio::test(flavor = "multi_thread")]
-async fn repeated_acquire_does_not_rely_on_the_earlier_lease() {
+async fn refused_acquire_keeps_the_lease_of_its_late_copy() {
     let cluster = EtcdCluster::start(1, &[]);
-    let store = store(&cluster).await;
-    let lease = async || {
-        let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
-        client.get("a", None).await.unwrap().kvs()[0].lease()
-    };
-    let (fence, earlier) = (store.try_acquire("a", "token", LONG).await.unwrap(), lease().await);
-    assert_eq!(store.try_acquire("a", "token", LONG).await.unwrap(), fence);
-    assert_ne!(lease().await, earlier);
+    let proxies = [(); 2].map(|()| Proxy::to_port(cluster.ports()[0]));
+    let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);
+    direct.try_acquire("a", "holder", LONG).await.unwrap().unwrap();
+    proxies.iter().for_each(|proxy| proxy.lose_reply_to("the token"));
+    assert_eq!(delayed.try_acquire("a", "the token", LONG).await.unwrap(), None);
+    direct.release("a", "holder").await.unwrap();
+    let leases = || cluster.etcdctl("lease list");
+    eventually("the holder's lease is revoked", SOON, async || {
+        !leases().contains("found 2")
+    })
+    .await;
+    assert!(!leases().contains("found 0"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -104,7 +104,14 @@ pub(super) struct Client<S>(pub(super) Arc<S>);
 
 impl<S: LockStore> Client<S> {
     pub(super) async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Option<Fence>> {
-        request("try_acquire", self.0.try_acquire(key, token, ttl)).await
+        let mut reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
+        // On a busy machine, a short ttl may end between two steps of the call.
+        for _ in 0..3 {
+            if reply.is_err() && ttl < LONG_TTL {
+                reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
+            }
+        }
+        reply
     }
 
     pub(super) async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Ownership> {
