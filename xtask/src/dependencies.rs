@@ -81,6 +81,10 @@ fn check(shell: &Shell, name: &str, features: &str, choose: impl FnOnce(&mut Com
     if chosen.contains("\"idna_adapter\"") {
         shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;
     }
+    // An old tokio selects actix-server 2.8, which does not build with actix-rt 2.15.
+    if name == "oldest" {
+        shell.run(&mut cargo(&["update", "--quiet", "actix-rt", "--precise", "2.11.0"]))?;
+    }
     shell.run(&mut cargo(&[
         "clippy",
         "--workspace",
