@@ -1,6 +1,7 @@
 //! `TiedTransaction`: an sqlx transaction that is tied to the lease of the enclosing body.
 
 use std::fmt::{self, Write};
+use std::io;
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,6 +10,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use tokio::runtime::Handle;
+use tracing::Instrument;
 
 use super::Tie;
 use crate::backend::BoxFuture;
@@ -166,7 +168,7 @@ impl TiedTransaction {
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
         let Self { mut transaction, tie } = self;
         let in_flight = tie.lease.inner().begin_commit();
-        FinishOnDrop::new(async move {
+        let commit = async move {
             execute(&mut transaction, last + "; COMMIT AND CHAIN").await?;
             if let (Some(value), Some(pending)) = (result, tie.lease.inner().result.get()) {
                 pending.committed.get_or_init(|| value);
@@ -176,8 +178,12 @@ impl TiedTransaction {
             // end it too, but count as a rollback in the server's statistics.
             spawn(transaction.commit());
             Ok(())
-        })
-        .await
+        };
+        // A task reads the reply even if the caller is dropped or no longer polled.
+        match Handle::try_current() {
+            Ok(runtime) => runtime.spawn(commit.in_current_span()).await.map_err(io::Error::from)?,
+            Err(_) => commit.await,
+        }
     }
 }
 

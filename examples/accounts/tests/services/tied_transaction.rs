@@ -141,6 +141,19 @@ async fn shutdown_during_commit_waits_for_it() {
 }
 
 #[tokio::test]
+async fn commit_finishes_while_its_call_is_not_polled() {
+    let bank = Bank::open().await;
+    let (_guard, blocker) = (bank.locks.set_default(), bank.block_commits().await);
+    let mut call = Box::pin(pay(&bank.pool, 1, "a", 500));
+    tokio::select! {
+        result = &mut call => panic!("the commit was not blocked: {result:?}"),
+        () = bank.until_blocked() => drop(blocker),
+    }
+    bank.locks.shutdown(Duration::ZERO).await;
+    assert_eq!(call.await.unwrap(), 1);
+}
+
+#[tokio::test]
 async fn cancelled_begin_leaves_queue_of_the_pool() {
     let bank = Bank::open().await;
     let busy = bank.pool.acquire().await.unwrap();
