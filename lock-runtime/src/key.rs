@@ -81,7 +81,7 @@ impl Key {
     }
 
     /// The namespace prefix, as last set by a manager.
-    #[cfg(feature = "redis")]
+    #[cfg(any(feature = "redis", all(feature = "postgres", feature = "queue")))]
     pub(crate) fn namespace(&self) -> &str {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }

@@ -239,7 +239,8 @@ fn feature_sets(shell: &Shell) -> Result<()> {
 }
 
 fn postgres_alone(shell: &Shell) -> Result<()> {
-    clippy_with(shell, "macros,postgres")
+    clippy_with(shell, "macros,postgres")?;
+    clippy_with(shell, "macros,postgres,queue")
 }
 
 fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
