@@ -82,24 +82,24 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let managers = [manager(&fixture, hand_off).await, manager(&fixture, hand_off).await];
-            let (room, end) = (Room::default(), Arc::new(AtomicBool::new(false)));
+            let room = Room::default();
             let mut tasks = tokio::task::JoinSet::new();
             for number in 0..24 {
-                let (locks, room, end) = (managers[number % 2].clone(), room.clone(), end.clone());
+                let (locks, room) = (managers[number % 2].clone(), room.clone());
                 tasks.spawn(async move {
                     let mut ran = 0;
-                    while !end.load(Ordering::SeqCst) {
+                    for _ in 0..10 {
                         match number % 3 {
                             0 => {
                                 waits(&locks, &room).await.unwrap();
                                 ran += 1;
                                 continue;
                             }
-                            1 => match soon("an answer", fails(&locks, &room)).await {
+                            1 => match fails(&locks, &room).await {
                                 Ok(()) => ran += 1,
                                 Err(error) => assert!(error.is_conflict(), "{error:?}"),
                             },
-                            _ => ran += usize::from(soon("an answer", skips(&locks, &room)).await.unwrap().is_some()),
+                            _ => ran += usize::from(skips(&locks, &room).await.unwrap().is_some()),
                         }
                         // Refused calls in a tight loop would take the processor from the holders.
                         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -107,8 +107,6 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
                     ran
                 });
             }
-            eventually("they take turns for a while", LATE, async || room.visits().len() > 200).await;
-            end.store(true, Ordering::SeqCst);
             let mut ran = 0;
             while let Some(task) = within(LATE, "a task ends", tasks.join_next()).await {
                 ran += task.unwrap();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::{
     Proxy, RedisServer, RedlockGroup, Replication, SentinelGroup, eventually, spawn, until_renewed, within,
@@ -107,22 +108,20 @@ async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
 }
 
 #[tokio::test]
-async fn calls_that_wait_for_a_replica_do_not_wait_for_each_other() {
+async fn concurrent_acquires_share_their_wait_for_replicas() {
     let replication = Replication::start(1);
     let manager = needing(1, &replication.master.url()).await;
     works(&manager, "warm-up").await;
     replication.replicas[0].pause();
-    let acquiring: Vec<_> = (0..8)
-        .map(|number| spawn(manager.lock(format!("job:{number}")).try_acquire()))
-        .collect();
-    eventually("all are taken, and wait for the replica", SOON, async || {
-        locks(&replication.master).len() == 8
-    })
-    .await;
-    for acquired in acquiring {
-        let acquired = within(ANSWER, "one of eight", acquired).await;
-        assert!(acquired.unwrap().unwrap_err().is_unavailable());
+    replication.master.cli(&["CONFIG", "RESETSTAT"]);
+    let acquiring = (0..8).map(|number| manager.lock(format!("job:{number}")).try_acquire());
+    for acquired in within(ANSWER, "all eight calls", join_all(acquiring)).await {
+        assert!(acquired.unwrap_err().is_unavailable());
     }
+    let stats = replication.master.cli(&["INFO", "commandstats"]);
+    let (_, waits) = stats.split_once("cmdstat_wait:calls=").unwrap();
+    let waits: u32 = waits.split(',').next().unwrap().parse().unwrap();
+    assert!(waits <= 4, "{waits} WAIT commands for 8 calls");
     until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
 }
 
