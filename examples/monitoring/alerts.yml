@@ -38,7 +38,7 @@ groups:
           action: "`distributed-lock list` shows who holds it, and since when."
 
       - alert: DistributedLockDeadLetters
-        expr: max(distributed_lock_queue_calls{state="dead"}) > 0
+        expr: max(distributed_lock_queue_jobs{state="dead"}) > 0
         labels:
           severity: ticket
         annotations:

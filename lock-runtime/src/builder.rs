@@ -279,17 +279,17 @@ impl LockManagerBuilder {
     ///
     /// When the queue is full, a call whose lock is held returns [`LockError::QueueFull`].
     #[cfg(feature = "queue")]
-    pub fn max_queued_calls(mut self, calls: u64) -> Self {
-        self.queue.max_calls = calls;
+    pub fn max_jobs(mut self, jobs: u64) -> Self {
+        self.queue.max_jobs = jobs;
         self
     }
 
     /// Limits the size of a job, in bytes of JSON, including the names of the function and its
     /// parameters. Default: 1 MiB.
     ///
-    /// A call that would enqueue a larger job returns [`LockError::CallTooLarge`].
+    /// A call that would enqueue a larger job returns [`LockError::JobTooLarge`].
     #[cfg(feature = "queue")]
-    pub fn max_call_size(mut self, bytes: usize) -> Self {
+    pub fn max_job_size(mut self, bytes: usize) -> Self {
         self.queue.max_payload_bytes = bytes;
         self
     }

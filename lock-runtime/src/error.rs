@@ -128,7 +128,7 @@ pub enum LockError {
     /// The job was not enqueued, because the queue is full. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the job for lock `{key}` was not enqueued, because the queue is full: it already has {stored} jobs; check that workers are running, or raise the limit with `LockManagerBuilder::max_queued_calls`"
+        "the job for lock `{key}` was not enqueued, because the queue is full: it already has {stored} jobs; check that workers are running, or raise the limit with `LockManagerBuilder::max_jobs`"
     )]
     #[non_exhaustive]
     QueueFull {
@@ -140,10 +140,10 @@ pub enum LockError {
     /// The job was not enqueued, because its arguments are too large. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the job for lock `{key}` was not enqueued: its JSON is {bytes} bytes long, and the limit is {limit}; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_call_size`"
+        "the job for lock `{key}` was not enqueued: its JSON is {bytes} bytes long, and the limit is {limit}; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_job_size`"
     )]
     #[non_exhaustive]
-    CallTooLarge {
+    JobTooLarge {
         /// The requested lock.
         key: Key,
         /// The size of the job, in bytes of JSON.
@@ -344,7 +344,7 @@ impl LockError {
             | Self::Unsupported { key, .. }
             | Self::ShutDown { key } => key.as_ref(),
             #[cfg(feature = "queue")]
-            Self::QueueFull { key, .. } | Self::CallTooLarge { key, .. } | Self::Unstorable { key, .. } => Some(key),
+            Self::QueueFull { key, .. } | Self::JobTooLarge { key, .. } | Self::Unstorable { key, .. } => Some(key),
             #[cfg(feature = "once")]
             Self::ResultMismatch { key, .. } | Self::UnreadableResult { key, .. } => Some(key),
             #[cfg(feature = "queue")]

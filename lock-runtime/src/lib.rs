@@ -19,7 +19,7 @@
 //! | `macros` | yes | the attribute [`distributed_lock`] |
 //! | `redis` | yes | URLs of Redis and Valkey, with Sentinel, Cluster and Redlock: [`guide::servers`] |
 //! | `once` | yes | the option `once`, for idempotency keys; `queue` and `postgres` include it: [`guide::lock_modes`] |
-//! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
+//! | `queue` | yes | `on_conflict = "queue"`, with the module [`jobs`]: [`guide::jobs`] |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `cron` | no | `LockRequest::cron`, for periodic jobs with a cron expression: [`guide::periodic_jobs`] |
 //! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response or a status: [`guide::web_services`] |
@@ -63,11 +63,12 @@ mod election;
 mod encoding;
 mod error;
 mod fence;
-pub mod gate;
 mod guard;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod holder;
+#[cfg(feature = "queue")]
+pub mod jobs;
 mod key;
 mod lease;
 mod manager;
@@ -75,8 +76,6 @@ mod mutex;
 mod options;
 #[cfg(feature = "postgres")]
 pub mod postgres;
-#[cfg(feature = "queue")]
-mod queue;
 #[cfg(feature = "queue")]
 mod queue_settings;
 mod request;
@@ -120,13 +119,6 @@ pub use lock_macros::distributed_lock;
 pub use manager::LockManager;
 pub use manager::holder_stream::Holders;
 pub use manager::thread_default::DefaultGuard;
-#[cfg(feature = "queue")]
-pub use queue::{
-    Cancellation, FailureReason, InvalidTicket, Job, JobOutcome, JobState, Outcome, Queue, QueueCounts, Queued, Ticket,
-    Worker,
-};
-#[cfg(feature = "queue")]
-pub use queue_settings::TracePropagation;
 pub use request::LockRequest;
 #[cfg(feature = "tower")]
 pub use shield::layer::{ShieldLayer, ShieldService};
@@ -153,9 +145,9 @@ pub mod __private {
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };
+    #[cfg(feature = "queue")]
+    pub use crate::jobs::private as queue;
     #[cfg(feature = "once")]
     pub use crate::manager::run_once::ResultCodec;
     pub use crate::options::CallOptions;
-    #[cfg(feature = "queue")]
-    pub use crate::queue::private as queue;
 }

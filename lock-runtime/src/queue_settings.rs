@@ -9,7 +9,7 @@ use tracing::Span;
 pub(crate) struct QueueSettings {
     pub(crate) max_payload_bytes: usize,
     /// The maximum number of jobs in the queue, not counting dead letters.
-    pub(crate) max_calls: u64,
+    pub(crate) max_jobs: u64,
     pub(crate) propagation: Option<Arc<dyn TracePropagation>>,
 }
 
@@ -17,7 +17,7 @@ impl Default for QueueSettings {
     fn default() -> Self {
         Self {
             max_payload_bytes: 1024 * 1024,
-            max_calls: 10_000_000,
+            max_jobs: 10_000_000,
             propagation: None,
         }
     }
@@ -35,7 +35,7 @@ impl Default for QueueSettings {
 /// ```
 /// use std::collections::BTreeMap;
 ///
-/// use lock_runtime::TracePropagation;
+/// use lock_runtime::jobs::TracePropagation;
 ///
 /// struct RequestId;
 ///

@@ -1,6 +1,7 @@
 //! Functions whose calls may be stored.
 
-use locks::{LockError, LockManager, LostReason, Outcome, distributed_lock};
+use locks::jobs::Outcome;
+use locks::{LockError, LockManager, LostReason, distributed_lock};
 use serde::{Deserialize, Serialize};
 
 /// An order.

@@ -38,7 +38,7 @@
 //!         LockError::Unavailable { .. } | LockError::Lost { .. } | LockError::WrongType { .. } => false,
 //!         LockError::NoManager { .. } | LockError::AlreadyInstalled => false,
 //!         LockError::InvalidKey { .. } | LockError::InvalidUrl { .. } | LockError::InvalidOption { .. } => false,
-//!         LockError::QueueFull { .. } | LockError::CallTooLarge { .. } | LockError::Unstorable { .. } => false,
+//!         LockError::QueueFull { .. } | LockError::JobTooLarge { .. } | LockError::Unstorable { .. } => false,
 //!         LockError::Unsupported { .. } | LockError::InvalidWorker { .. } => false,
 //!     }
 //! }
@@ -95,4 +95,6 @@ pub use replication::Replication;
 pub use sentinel_group::SentinelGroup;
 pub use server::RedisServer;
 pub use task::spawn;
-pub use waiting::{Stopwatch, eventually, eventually_blocking, poll_until, until_renewed, until_waited_for, within};
+pub use waiting::{
+    SOON, Stopwatch, TIMEOUT, eventually, eventually_blocking, poll_until, until_renewed, until_waited_for, within,
+};

@@ -8,8 +8,10 @@ use lock_runtime::{Lease, LockManager};
 
 /// The most by which stalls extend a deadline: a test must be able to fail on any machine.
 const MAX_STALL: Duration = Duration::from_secs(20);
-/// For what only has to happen some time.
-const LATE: Duration = Duration::from_secs(20);
+/// The bound for what must happen at once, with room for a busy machine.
+pub const SOON: Duration = Duration::from_secs(2);
+/// The bound for what only has to happen eventually.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
@@ -121,7 +123,7 @@ pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output =
 pub async fn until_renewed(lease: &Lease) {
     let mut last = lease.remaining();
     let mut renewals = 0;
-    eventually("two renewals are confirmed", LATE, async || {
+    eventually("two renewals are confirmed", TIMEOUT, async || {
         lease.ensure_held().unwrap();
         let before = std::mem::replace(&mut last, lease.remaining());
         renewals += u32::from(last > before);
@@ -155,5 +157,5 @@ pub async fn until_waited_for(locks: &LockManager, key: &str) {
             .unwrap()
             .is_some_and(|holder| holder.waiters() > 0)
     };
-    eventually("a call waits", LATE, has_waiter).await;
+    eventually("a call waits", TIMEOUT, has_waiter).await;
 }

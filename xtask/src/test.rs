@@ -21,7 +21,7 @@ const PACKAGES: [&str; 4] = [
 ];
 
 /// The test programs that run on every backend.
-const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "queue", "faults"];
+const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "jobs", "faults"];
 
 /// The tests mostly wait, for a ttl or for a server. `.cargo/nextest.toml` has the same number.
 const THREADS: &str = "12";

@@ -4,7 +4,8 @@
 use accounts::Error;
 use diesel::sql_types::Text;
 use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
-use lock_runtime::postgres::{PreparedJob, Tie, TiedTransaction};
+use lock_runtime::jobs::PreparedJob;
+use lock_runtime::postgres::{Tie, TiedTransaction};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
 use sqlx::{PgConnection, PgPool};

@@ -23,7 +23,7 @@ use clap::{Parser, Subcommand};
 use self::target::TargetArgs;
 use crate::backend::postgres::schema::SCHEMA;
 use crate::error::LockError;
-use crate::queue::Ticket;
+use crate::jobs::Ticket;
 
 const AFTER_HELP: &str = "\
 Exit codes:

@@ -11,7 +11,7 @@ use super::output::{Table, age, duration, print_line, printable, report, timesta
 use super::target::Target;
 use super::{CliError, Outcome, QueueChange, confirm};
 use crate::backend::job_store::{Cancellation, DeadJobAction, JobCounts, JobState, QueueCounts};
-use crate::queue::Job;
+use crate::jobs::Job;
 
 /// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
@@ -55,7 +55,7 @@ pub(super) async fn show(target: &Target, as_json: bool) -> Result<Outcome, CliE
             unfinished.extend(jobs.into_iter().map(|job| (name.clone(), job)));
         }
         dead_count += counts.dead;
-        let letters = queue.dead_letters(0, DEAD_LETTERS).await?;
+        let letters = queue.list(JobState::Dead, 0, DEAD_LETTERS).await?;
         dead.extend(letters.into_iter().map(|call| (name.clone(), call)));
     }
     // Each state is read with its own request, so a job that changed state meanwhile may appear

@@ -35,9 +35,10 @@ use super::target::Target;
 use super::watch::oldest;
 use super::{CliError, Outcome};
 use crate::error::LockError;
+use crate::jobs::JobState;
+use crate::jobs::Ticket;
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::queue::Ticket;
 
 const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
@@ -172,7 +173,7 @@ impl Site {
                 Ok(_) | Err(LockError::Unsupported { .. }) => continue,
                 Err(error) => return Err(error.into()),
             }
-            let letters = queue.dead_letters(0, MOST_DEAD_LETTERS).await?;
+            let letters = queue.list(JobState::Dead, 0, MOST_DEAD_LETTERS).await?;
             dead_letters.extend(letters.iter().map(|call| dead_letter_json(name, call)));
         }
         Ok(json!({

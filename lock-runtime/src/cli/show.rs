@@ -15,7 +15,8 @@ use crate::backend::Record;
 use crate::cached_result::CachedResult;
 use crate::encoding::object;
 use crate::error::LockError;
-use crate::queue::{Job, Queue};
+use crate::jobs::JobState;
+use crate::jobs::{Job, Queue};
 use crate::telemetry::millis;
 
 /// The maximum number of unfinished jobs, and of dead letters, listed for a key.
@@ -53,7 +54,7 @@ impl DeadLetters {
     async fn search(queue: &Queue, key: &str) -> Result<Self, LockError> {
         let (mut found, mut searched) = (Self::default(), 0);
         loop {
-            let page = queue.dead_letters(searched, u32::MAX).await?;
+            let page = queue.list(JobState::Dead, searched, u32::MAX).await?;
             if page.is_empty() || searched >= SEARCHED_DEAD_LETTERS {
                 found.is_incomplete = !page.is_empty();
                 return Ok(found);

@@ -30,6 +30,8 @@
 //! tonic are tested in `examples/accounts`.
 
 // This import lets the guide's pages link to public items without a full path.
+#[cfg(feature = "queue")]
+use crate::jobs::*;
 use crate::*;
 
 #[doc = include_str!("attribute.md")]

@@ -106,10 +106,7 @@ impl LockManager {
         INSTALLED.set(self.clone()).map_err(|_| LockError::AlreadyInstalled)
     }
 
-    /// Returns the process-wide manager, or `None` if [`install`](Self::install) has not been
-    /// called.
-    #[must_use]
-    pub fn installed() -> Option<Self> {
+    fn installed() -> Option<Self> {
         INSTALLED.get().cloned()
     }
 

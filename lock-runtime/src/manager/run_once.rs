@@ -112,7 +112,7 @@ impl LockManager {
                 resolved
                     .lease
                     .metrics
-                    .not_acquired("remembered", clock.now().since(started));
+                    .not_acquired("cached", clock.now().since(started));
                 return spec.read(&key, &record, result_codec.read).map(Ok);
             }
         };

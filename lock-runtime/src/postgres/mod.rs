@@ -16,5 +16,3 @@ pub use self::tied_transaction::IntoJob;
 #[cfg(feature = "sqlx")]
 pub use self::tied_transaction::TiedTransaction;
 pub use crate::backend::postgres::schema::SCHEMA;
-#[cfg(feature = "queue")]
-pub use crate::queue::prepared_job::PreparedJob;

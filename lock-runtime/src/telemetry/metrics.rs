@@ -114,7 +114,7 @@ mod recorded {
     const HOLD_ACTIVE: &str = "distributed_lock.hold.active";
     const RENEWAL_MARGIN: &str = "distributed_lock.renewal.margin";
     #[cfg(feature = "queue")]
-    const QUEUE_CALLS: &str = "distributed_lock.queue.calls";
+    const QUEUE_JOBS: &str = "distributed_lock.queue.jobs";
     #[cfg(feature = "queue")]
     const QUEUE_OLDEST_DUE_AGE: &str = "distributed_lock.queue.oldest_due.age";
 
@@ -139,7 +139,7 @@ mod recorded {
         );
         #[cfg(feature = "queue")]
         {
-            describe_gauge!(QUEUE_CALLS, "Jobs in the queue.");
+            describe_gauge!(QUEUE_JOBS, "Jobs in the queue.");
             describe_gauge!(
                 QUEUE_OLDEST_DUE_AGE,
                 Unit::Seconds,
@@ -158,7 +158,7 @@ mod recorded {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
             #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 calls")]
             let calls = counts.map_or(f64::NAN, |(calls, _)| calls[index] as f64);
-            ::metrics::gauge!(QUEUE_CALLS, "state" => state).set(calls);
+            ::metrics::gauge!(QUEUE_JOBS, "state" => state).set(calls);
         }
         ::metrics::gauge!(QUEUE_OLDEST_DUE_AGE)
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));

@@ -20,7 +20,6 @@ mod current;
 mod errors;
 mod extend;
 mod fences;
-mod gate;
 mod guard;
 mod guard_drop;
 mod hold_at_least;

@@ -60,7 +60,7 @@ fn without_a_manager_a_call_is_an_error_of_its_own_and_the_body_does_not_run() {
     in_its_own_process(
         "manager::without_a_manager_a_call_is_an_error_of_its_own_and_the_body_does_not_run",
         async || {
-            assert!(LockManager::installed().is_none());
+            assert!(LockManager::current().is_none());
             let error = on_the_installed(7).await.unwrap_err();
             assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
             assert!(!error.is_conflict() && !error.is_unavailable(), "{error:?}");
@@ -84,7 +84,7 @@ fn an_installed_manager_is_the_one_of_functions_that_name_none() {
             let guard = locks.lock("job:7").acquire().await.unwrap();
             assert!(on_the_installed(7).await.unwrap_err().is_conflict());
             guard.release().await.unwrap();
-            let installed = LockManager::installed().unwrap();
+            let installed = LockManager::current().unwrap();
             let _guard = installed.lock("job:7").acquire().await.unwrap();
             assert!(on_the_installed(7).await.unwrap_err().is_conflict());
             assert!(held(&locks, "job:7").await);

@@ -6,7 +6,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
-use lock_runtime::{Fence, LockError, LockManager, LostReason, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{Fence, LockError, LockManager, LostReason, distributed_lock};
 use lock_tests::{Fixture, each_backend, eventually_blocking, spawn};
 
 use crate::support::{SOON, free_soon, held, key_here, lease_here, ms, runtime, soon, threaded_runtime};

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::{JobOutcome, Outcome};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::eventually;
 use tokio::time::{Instant, sleep};
 

@@ -1,6 +1,7 @@
 //! `set_default`: a manager for one thread.
 
-use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, distributed_lock};
 
 #[distributed_lock(key = "default:<id>")]
 async fn ship(id: u64) -> Result<(), LockError> {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, Outcome, current, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::{Fixture, each_backend, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, Room, ask, hold, job, manager, soon, until_they_wait};

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{Fixture, Topology};
 
 use crate::support::{LONG, ms};

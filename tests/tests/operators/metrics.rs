@@ -93,7 +93,7 @@ async fn calls_that_return_an_earlier_result_are_counted() {
         assert_eq!(nightly(&locks, date).await.unwrap(), date);
     }
     until_acquired("nightly:<date>", "acquired", 2.0).await;
-    until_acquired("nightly:<date>", "remembered", 2.0).await;
+    until_acquired("nightly:<date>", "cached", 2.0).await;
 }
 
 #[tokio::test]
@@ -190,9 +190,9 @@ async fn a_worker_measures_its_queue() {
     until_acquired("stored:<id>", "queued", 1.0).await;
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().run_until(stopped));
-    until("queue_calls", "state=\"delayed\"", 1.0).await;
+    until("queue_jobs", "state=\"delayed\"", 1.0).await;
     drop(guard);
-    until("queue_calls", "state=\"delayed\"", 0.0).await;
+    until("queue_jobs", "state=\"delayed\"", 0.0).await;
     assert!(
         RECORDER
             .render()
@@ -200,8 +200,5 @@ async fn a_worker_measures_its_queue() {
     );
     drop(stop);
     within(SOON, "the worker's end", worker).await.unwrap().unwrap();
-    assert!(
-        value("queue_calls", "state=\"dead\"").is_nan(),
-        "nobody counts any more"
-    );
+    assert!(value("queue_jobs", "state=\"dead\"").is_nan(), "nobody counts any more");
 }

@@ -4,7 +4,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use lock_runtime::{LockError, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::jobs::{Outcome, Ticket};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{Fixture, RedisServer, Topology, each_topology, eventually, eventually_blocking, spawn, within};
 use serde_json::{Value, json};
 

@@ -4,8 +4,9 @@ use std::error::Error;
 use std::process::Command;
 use std::time::Duration;
 
+use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::postgres::Tie;
-use lock_runtime::{JobState, Lease, LockError, LockManager, LockRequest, Outcome, Ticket, distributed_lock};
+use lock_runtime::{Lease, LockError, LockManager, LockRequest, distributed_lock};
 use lock_tests::{RedisServer, eventually, process, spawn, within};
 use tokio::task::JoinHandle;
 use tokio_postgres::types::Type;

@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::{JobOutcome, Outcome};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
 use lock_tests::{Fixture, Proxy, eventually, spawn, within};
 use tokio::sync::Semaphore;
@@ -15,14 +16,14 @@ async fn task(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, 
     Ok(Outcome::Done(()))
 }
 
-async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::Ticket {
+async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::jobs::Ticket {
     let guard = hold(locks, &format!("task:{number}")).await;
     let ticket = task(locks, number).await.unwrap().ticket().unwrap();
     guard.release().await.unwrap();
     ticket
 }
 
-async fn until_done(locks: &LockManager, ticket: lock_runtime::Ticket) {
+async fn until_done(locks: &LockManager, ticket: lock_runtime::jobs::Ticket) {
     let outcome = within(SOON, "the job", locks.queue().wait(ticket)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
 }

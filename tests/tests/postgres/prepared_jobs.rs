@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::postgres::PreparedJob;
-use lock_runtime::{Cancellation, JobOutcome, LockError, LockManager, Ticket, distributed_lock};
+use lock_runtime::jobs::PreparedJob;
+use lock_runtime::jobs::{Cancellation, JobOutcome, Ticket};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{Fixture, within};
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -88,8 +89,8 @@ async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
 fn a_call_that_no_transaction_can_store_says_why() {
     let prepare = |locks| PreparedJob::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
     assert_says(&prepare(LockManager::in_memory()), "postgres://");
-    let small = LockManager::builder().url("postgres://127.0.0.1:1").max_call_size(5);
-    assert_says(&prepare(small.connect_lazy().unwrap()), "max_call_size");
+    let small = LockManager::builder().url("postgres://127.0.0.1:1").max_job_size(5);
+    assert_says(&prepare(small.connect_lazy().unwrap()), "max_job_size");
     assert_says(
         &PreparedJob::new(async { Ok::<(), ()>(()) }).unwrap_err(),
         "on_conflict = \"queue\"",

@@ -1,7 +1,8 @@
 //! Workers refuse to start if two functions have the same path. This affects the whole test binary,
 //! so no other test in it can use a worker.
 
-use lock_runtime::{LockError, LockManager, Outcome};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager};
 
 /// A function by the name of `job`.
 async fn weekly(locks: &LockManager) -> Result<Outcome<u8>, LockError> {

@@ -1,7 +1,8 @@
 //! What the attribute adds to a future: at most a fifth of the plain one and 512 bytes, also when
 //! locked functions call each other.
 
-use lock_runtime::{LockError, LostReason, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LostReason, distributed_lock};
 use std::mem::size_of_val;
 
 type Answer = Result<u64, LockError>;

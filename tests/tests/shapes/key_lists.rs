@@ -124,7 +124,7 @@ fn permits_may_be_computed_from_a_constant_or_by_a_function() {
         Ok(held())
     }
     run(async {
-        let locks = LockManager::installed().unwrap();
+        let locks = LockManager::current().unwrap();
         let _guard = locks.lock("room").permits(2).acquire().await.unwrap();
         assert_eq!(doubled().await.unwrap(), "room");
         assert_eq!(configured("2").await.unwrap(), "room");

@@ -116,7 +116,7 @@ fn after_a_lost_lease_the_compensation_runs_and_nothing_is_cached() {
     #[distributed_lock(key = "once:lost", renew = "30ms", once = "1h", compensate = undo(&reason))]
     async fn job(ran: &Ran) -> Result<String, LockError> {
         if ran.add() == 1 {
-            let locks = LockManager::installed().unwrap();
+            let locks = LockManager::current().unwrap();
             locks.force_release("once:lost").await?;
             std::future::pending::<()>().await;
         }

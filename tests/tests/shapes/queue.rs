@@ -4,7 +4,8 @@ use crate::mock_runtime::__private::queue::{JobRun, called, take_the_lock};
 use crate::mock_runtime::__private::{keys, specs};
 use crate::mock_runtime::{self, Noted, Refused, current, events, lose_the_next_lease, note};
 use crate::{every_queue, locked, run};
-use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::{Traced, Traces};
 use std::any::TypeId;
 use std::time::Duration;
@@ -186,7 +187,7 @@ fn with_the_real_runtime_a_free_lock_is_taken_and_the_body_runs() {
 #[test]
 fn a_worker_finds_every_function_of_the_program_and_says_which_state_it_lacks() {
     let locks = LockManager::in_memory();
-    let lacking = |worker: lock_runtime::Worker| {
+    let lacking = |worker: lock_runtime::jobs::Worker| {
         let traces = Traces::default();
         tracing::subscriber::with_default(traces.clone(), || run(worker.run_until(async {})).unwrap());
         let warnings = traces.events(Traced::is_warning);

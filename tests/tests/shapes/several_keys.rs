@@ -19,7 +19,7 @@ fn all_locks_are_held_while_the_body_runs_and_none_afterwards() {
     assert_eq!(run(transfer(2, 1)).unwrap(), ["account:2", "account:1"]);
     assert_eq!(run(transfer(1, 2)).unwrap(), ["account:1", "account:2"]);
     run(async {
-        let locks = LockManager::installed().unwrap();
+        let locks = LockManager::current().unwrap();
         let _taken = locks.lock("account:2").acquire().await.unwrap();
         assert!(transfer(1, 2).await.unwrap_err().is_conflict());
         assert!(locks.inspect("account:1").await.unwrap().is_none());

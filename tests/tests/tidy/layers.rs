@@ -12,7 +12,7 @@ const SOURCES: &str = "lock-runtime/src";
 const LAYERS: [&[&str]; 22] = [
     &["bin"],
     &["cli", "postgres"],
-    &["queue", "election"],
+    &["jobs", "election"],
     &["request"],
     &["guard", "call"],
     &["builder"],
@@ -47,7 +47,6 @@ const VALUES: &[&str] = &[
     "mutex",
     "key",
     "fence",
-    "gate",
     "queue_settings",
 ];
 
@@ -58,7 +57,7 @@ const WITHOUT_CYCLES: [&str; 2] = ["lease", "background"];
 fn a_layer_imports_only_layers_below_it() {
     let mut findings = Vec::new();
     for file in sources("") {
-        if file.module == ["lib"] {
+        if file.module == ["lib"] || file.module == ["guide"] {
             continue;
         }
         let Some((layer, own)) = place(&file.module) else {

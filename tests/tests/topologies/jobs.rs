@@ -3,7 +3,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{ClusterGroup, SentinelGroup, eventually, spawn, within};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

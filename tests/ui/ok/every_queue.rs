@@ -1,6 +1,7 @@
 //! Functions whose calls may be stored, in every form.
 
-use lock_runtime::{LockError, LockManager, Outcome, Queued, Ticket, distributed_lock};
+use lock_runtime::jobs::{Outcome, Queued, Ticket};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -163,7 +164,7 @@ fn in_a_body() -> impl Future<Output = Result<(), LockError>> + Send {
 }
 
 /// The states that the functions above need, but for one.
-pub(crate) fn lend_all_but_one(worker: lock_runtime::Worker) -> lock_runtime::Worker {
+pub(crate) fn lend_all_but_one(worker: lock_runtime::jobs::Worker) -> lock_runtime::jobs::Worker {
     let clock: Arc<dyn Fn() -> u64 + Send + Sync> = Arc::new(|| 7);
     let order = Order {
         id: 1,

@@ -19,7 +19,7 @@ async fn errors() -> [(LockError, u16, Code); 8] {
     let builder = LockManager::builder()
         .url("memory://")
         .owner("secret")
-        .max_queued_calls(0);
+        .max_jobs(0);
     let locks = builder.connect().await.unwrap();
     let _default = locks.set_default();
     let guard = locks.lock("secret").acquire().await.unwrap();

@@ -6,7 +6,8 @@ use std::sync::{Mutex, RwLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{JobState, LockManager};
+use lock_runtime::LockManager;
+use lock_runtime::jobs::JobState;
 use lock_tests::{RedisServer, eventually, eventually_blocking};
 use orders::DRAIN;
 

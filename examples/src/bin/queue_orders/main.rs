@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lock_examples::Replica;
-use lock_runtime::{JobOutcome, Outcome, Ticket};
+use lock_runtime::jobs::{JobOutcome, JobState, Outcome, Ticket};
 use tokio::time::{sleep, timeout};
 
 use crate::orders::{Change, TABLE, change};
@@ -92,7 +92,7 @@ async fn run() -> Result<(), Failure> {
             other => return Err(format!("{change} ended as {other:?}").into()),
         }
     }
-    let dead = queue.dead_letters(0, 10).await?;
+    let dead = queue.list(JobState::Dead, 0, 10).await?;
     let [letter] = dead.as_slice() else {
         return Err(format!("there are {} dead letters, not one", dead.len()).into());
     };

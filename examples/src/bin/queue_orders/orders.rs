@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use lock_examples::Replica;
-use lock_runtime::{LockError, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, distributed_lock};
 use serde_derive::{Deserialize, Serialize};
 use tokio::time::sleep;
 

@@ -225,10 +225,10 @@ pub enum JobState {
     ///
     /// The job waits for a worker that has its function and can deserialize its arguments. Waiting
     /// does not count as an attempt. After an hour, the job becomes a dead letter.
-    /// [`Job::cause`](crate::Job::cause) says why no worker can run it.
+    /// [`Job::cause`](crate::jobs::Job::cause) says why no worker can run it.
     Unsupported,
     /// A dead letter: the job failed, and only runs again if you call
-    /// [`Queue::retry`](crate::Queue::retry).
+    /// [`Queue::retry`](crate::jobs::Queue::retry).
     Dead,
 }
 
@@ -298,7 +298,7 @@ pub(crate) enum FindReply {
     Nothing,
 }
 
-/// The result of [`Queue::cancel`](crate::Queue::cancel).
+/// The result of [`Queue::cancel`](crate::jobs::Queue::cancel).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Cancellation {

@@ -64,7 +64,7 @@ fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) ->
     Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
 }
 
-/// Builds the request that enqueues `job`, for the SQL function `store_call`.
+/// Builds the request that enqueues `job`, for the SQL function `enqueue`.
 pub(crate) fn enqueue_request<'a>(namespace: &'a str, job: &'a NewJob) -> impl Serialize {
     Envelope {
         request: Request::enqueue(job),

@@ -1,6 +1,7 @@
 //! The annotated functions whose calls are stored.
 
-use lock_runtime::{LockError, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, distributed_lock};
 
 use super::log::Log;
 

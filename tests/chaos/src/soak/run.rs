@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use lock_runtime::{LockGuard, LockManager, Outcome, Ticket};
+use lock_runtime::jobs::{JobState, Outcome, Ticket};
+use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{Proxy, RedisServer};
 
 use super::flags::Plan;
@@ -191,9 +192,9 @@ async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
     const PAGE: u32 = 500;
     let mut dead = HashSet::new();
     loop {
-        let page = locks.queue().dead_letters(dead.len() as u64, PAGE).await?;
+        let page = locks.queue().list(JobState::Dead, dead.len() as u64, PAGE).await?;
         let ended = page.len() < PAGE as usize;
-        dead.extend(page.iter().map(lock_runtime::Job::ticket));
+        dead.extend(page.iter().map(lock_runtime::jobs::Job::ticket));
         if ended {
             return Ok(dead);
         }

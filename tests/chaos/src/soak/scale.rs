@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use futures_util::future::try_join_all;
-use lock_runtime::{JobState, LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::{JobState, Outcome};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::RedisServer;
 use tokio::sync::oneshot;
 
@@ -152,7 +153,7 @@ impl Place {
     }
 }
 
-async fn store(locks: &LockManager, key: String, number: u32) -> Result<lock_runtime::Ticket> {
+async fn store(locks: &LockManager, key: String, number: u32) -> Result<lock_runtime::jobs::Ticket> {
     match wait(locks, key, number).await? {
         Outcome::Queued(ticket) => Ok(ticket),
         Outcome::Done(_) => bail!("the lock was free"),

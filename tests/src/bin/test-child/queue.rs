@@ -4,7 +4,8 @@ use std::io::BufRead as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::sync::{Notify, oneshot};
 
 /// What the function is lent.

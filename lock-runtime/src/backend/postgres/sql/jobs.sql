@@ -17,7 +17,7 @@ END $$;
 
 -- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so
 -- transactions do not block each other. Workers find the job on their next poll.
-CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text)
+CREATE OR REPLACE FUNCTION distributed_lock.enqueue(prepared_job text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   request jsonb := prepared_job;
@@ -442,7 +442,7 @@ BEGIN
     IF total >= (request->'limit')::numeric THEN
       RETURN to_jsonb(total);
     END IF;
-    PERFORM store_call(request::text);
+    PERFORM enqueue(request::text);
     PERFORM admit((request->>'id')::uuid, NULL);
   WHEN 'has_unfinished' THEN
     RETURN to_jsonb(EXISTS (SELECT FROM job

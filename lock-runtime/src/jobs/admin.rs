@@ -1,0 +1,253 @@
+//! `Queue`: lists, counts, cancels and retries jobs.
+
+use std::time::Duration;
+
+use tokio::task::unconstrained;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::Ticket;
+use super::job::{FailureReason, Job, JobOutcome};
+use super::store_client::{JobStoreClient, StoreRequest};
+use crate::backend::SubscribeTo;
+use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
+use crate::error::LockError;
+use crate::manager::LockManager;
+use crate::telemetry::millis;
+
+/// The most dead letters that one request moves or deletes. A long script would block the server.
+const DEAD_JOBS_PER_REQUEST: u32 = 200;
+const MAX_LISTED: u32 = 1_000;
+/// How often `Queue::wait` polls the job's state. It polls because the notification that the job
+/// has ended can be lost.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Lists, counts, cancels and retries the jobs in a manager's namespace. Returned by
+/// [`LockManager::queue`].
+///
+/// On Redis, no method gets slower as the queue grows. On PostgreSQL, the time of `counts` can grow
+/// with the number of jobs.
+///
+/// # Errors
+///
+/// Every method can return:
+///
+/// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
+/// - [`LockError::Unsupported`], if the backend has no job queue;
+/// - [`LockError::ShutDown`], if the manager is shut down.
+///
+/// ```
+/// # use lock_runtime::jobs::JobState;
+/// # use lock_runtime::{LockError, LockManager};
+/// # async fn look(locks: LockManager) -> Result<(), LockError> {
+/// let queue = locks.queue();
+/// let counts = queue.counts().await?;
+/// println!("{} due, for up to {:?}", counts.due, counts.oldest_due);
+/// for dead in queue.list(JobState::Dead, 0, 10).await? {
+///     println!("{}: {}", dead.ticket(), dead.last_error().unwrap_or("no error"));
+///     queue.retry(dead.ticket()).await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Queue {
+    manager: LockManager,
+}
+
+impl LockManager {
+    /// Returns the job queue. A call with `on_conflict = "queue"` is enqueued there if the call's
+    /// lock is held.
+    #[must_use]
+    pub fn queue(&self) -> Queue {
+        Queue { manager: self.clone() }
+    }
+}
+
+impl Queue {
+    /// Returns the number of jobs in each state.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    pub async fn counts(&self) -> Result<QueueCounts, LockError> {
+        Ok(self.timed_counts().await?.counts)
+    }
+
+    /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
+    ///
+    /// The page has at most `limit` jobs, and never more than 1,000. Redis and PostgreSQL also
+    /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
+    /// empty page means that there are no more jobs.
+    ///
+    /// Jobs are sorted earliest first, by a timestamp that depends on `state`: for example, delayed
+    /// jobs by [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`], latest first.
+    ///
+    /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
+    /// skip some jobs.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
+        let limit = limit.min(MAX_LISTED);
+        let page = self.request(move |store, timeout| store.list(state, offset, limit, timeout));
+        Ok(page.await?.into_iter().map(Job::new).collect())
+    }
+
+    /// Returns the job with this ticket, or `None` if it has finished or was never enqueued.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    pub async fn get(&self, ticket: Ticket) -> Result<Option<Job>, LockError> {
+        Ok(match self.find(ticket).await? {
+            FindReply::Job(record) => Some(Job::new(*record)),
+            FindReply::Done | FindReply::Cancelled | FindReply::Nothing => None,
+        })
+    }
+
+    /// Waits until the job with this ticket has finished or is a dead letter.
+    ///
+    /// There is no time limit. Use `tokio::time::timeout` to set one.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime with timers.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. The job is not affected.
+    pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
+        let client = JobStoreClient::new(&self.manager, None)?;
+        let channel = client.store.end_channel(ticket.0);
+        let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
+        // Subscribe before reading the state, so that the job's end notification cannot be missed.
+        // If the subscription fails, the loop still polls.
+        let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
+        loop {
+            match self.find(ticket).await? {
+                FindReply::Job(record) if record.state == JobState::Dead => {
+                    return Ok(JobOutcome::Dead {
+                        cause: FailureReason::of(record.cause.as_deref().unwrap_or_default()),
+                        error: record.error.unwrap_or_default(),
+                    });
+                }
+                FindReply::Job(_) => {}
+                FindReply::Done => return Ok(JobOutcome::Done),
+                FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
+                FindReply::Nothing => return Ok(JobOutcome::Unknown),
+            }
+            let _woken = unconstrained(timeout(WAIT_POLL_INTERVAL, subscription.notified())).await;
+        }
+    }
+
+    /// Deletes a job, so that no worker runs it. Deletes dead letters, too. A job that is running
+    /// is left alone.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    pub async fn cancel(&self, ticket: Ticket) -> Result<Cancellation, LockError> {
+        self.request(move |store, timeout| store.cancel(ticket.0, timeout))
+            .await
+    }
+
+    /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if
+    /// there was a dead letter with this ticket.
+    ///
+    /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is
+    /// reset to zero.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`].
+    pub async fn retry(&self, ticket: Ticket) -> Result<bool, LockError> {
+        let request = Uuid::new_v4();
+        self.request(move |store, timeout| store.retry(ticket.0, request, timeout))
+            .await
+    }
+
+    /// Moves all current dead letters back into the queue, in the order in which they died. Returns
+    /// their number.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`]. Some dead letters may have been moved before the error.
+    pub async fn retry_all(&self) -> Result<u64, LockError> {
+        self.sweep_dead(DeadJobAction::Retry, Duration::ZERO).await
+    }
+
+    /// Deletes the dead letters that died longer ago than `older_than`. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// See [`Queue`]. Some dead letters may have been deleted before the error.
+    pub async fn purge(&self, older_than: Duration) -> Result<u64, LockError> {
+        self.sweep_dead(DeadJobAction::Forget, older_than).await
+    }
+
+    /// Tells the workers about a change that an operator made to the queue, so that they log it.
+    #[cfg(feature = "cli-core")]
+    pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
+        let change = format!("{}: {change}", self.manager.0.context.owner);
+        self.request(move |store, timeout| store.announce(change.clone(), timeout))
+            .await
+    }
+
+    /// Returns the first `limit` unfinished jobs for the lock `key`, in the order in which they
+    /// will run. Also returns the total number of unfinished jobs for that lock.
+    #[cfg(feature = "cli-core")]
+    pub(crate) async fn unfinished(&self, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
+        let key = key.to_owned();
+        let page = self
+            .request(move |store, timeout| store.list_group(key.clone(), limit, timeout))
+            .await?;
+        Ok((page.jobs.into_iter().map(Job::new).collect(), page.count))
+    }
+
+    async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
+        self.sweep_dead_at(self.timed_counts().await?.now, action, age).await
+    }
+
+    /// Returns the number of jobs in each state, and the current time on the server's clock.
+    pub(crate) async fn timed_counts(&self) -> Result<JobCounts, LockError> {
+        self.request(|store, timeout| store.count(timeout)).await
+    }
+
+    /// Applies `action` to the dead letters that died at least `age` before `now`, and returns
+    /// their number. `now` is in Unix milliseconds on the server's clock.
+    pub(crate) async fn sweep_dead_at(&self, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
+        // Fix the cutoff before the loop. Otherwise, if `action` retries jobs, a job that dies
+        // again during the sweep would be retried a second time.
+        let Some(until) = now.checked_sub(millis(age)) else {
+            return Ok(0);
+        };
+        let mut all = 0;
+        loop {
+            let swept = self
+                .request(move |store, timeout| store.sweep_dead(until, DEAD_JOBS_PER_REQUEST, action, timeout))
+                .await?;
+            if swept == 0 {
+                return Ok(all);
+            }
+            all += swept;
+        }
+    }
+
+    async fn find(&self, ticket: Ticket) -> Result<FindReply, LockError> {
+        self.request(move |store, timeout| store.find(ticket.0, timeout)).await
+    }
+
+    async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
+        let client = JobStoreClient::new(&self.manager, None)?;
+        client
+            .request(request)
+            .await
+            .map_err(|failure| client.error(None, failure))
+    }
+}

@@ -1,0 +1,149 @@
+//! Enqueues a job when a call finds its lock held, or when earlier jobs are waiting for its key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::task::TaskTracker;
+
+use super::arguments::{Arguments, Stored};
+use super::payload::Payload;
+use super::registry::Function;
+use super::store_client::JobStoreClient;
+use super::{Ticket, telemetry};
+use crate::backend::Applied;
+use crate::backend::job_store::{EnqueueReply, NewJob};
+use crate::error::LockError;
+use crate::key::Key;
+use crate::manager::{LockManager, Precondition};
+
+/// How long to keep retrying the request that withdraws a job. A job is withdrawn if its caller was
+/// cancelled or timed out before it received the ticket.
+const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
+
+/// Returns a check that fails with a conflict if the lock `key` has unfinished jobs. The call must
+/// then be enqueued behind them.
+pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
+    manager.0.context.add_namespace(&mut key)?;
+    let (client, group) = (
+        JobStoreClient::new(manager, Some(&key))?,
+        Arc::<str>::from(key.as_str()),
+    );
+    Ok(Box::pin(async move {
+        let reply = client.request_for_call(move |store, timeout| {
+            let group = Arc::clone(&group);
+            Box::pin(async move { store.has_unfinished(&group, timeout).await })
+        });
+        match reply.await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(LockError::held_by(&key.into(), Duration::ZERO, None)),
+            Err(failure) => Err(client.error(Some(key), failure)),
+        }
+    }))
+}
+
+/// Enqueues a job, and returns its ticket once the backend has confirmed it.
+///
+/// The ticket is generated before the first request, so that a retry does not enqueue the job
+/// twice. If this future is dropped or the request times out, a background request withdraws the
+/// job.
+pub(super) async fn enqueue(
+    manager: &LockManager,
+    key: Key,
+    function: &'static Function,
+    delay: Option<Duration>,
+    arguments: Arguments,
+) -> Result<Ticket, LockError> {
+    let client = JobStoreClient::new(manager, Some(&key))?;
+    let job = Arc::new(new_job(manager, &key, function, delay, arguments)?);
+    let ticket = Ticket(job.id);
+    let mut pending = PendingEnqueue {
+        client: &client,
+        ticket,
+        has_reply: false,
+    };
+    let request = client.request_for_call(move |store, timeout| {
+        let job = Arc::clone(&job);
+        Box::pin(async move { store.enqueue(&job, timeout).await })
+    });
+    let reply = request.await;
+    // Leave `has_reply` false if the request failed but may have stored the job. Dropping `pending`
+    // then withdraws the job.
+    pending.has_reply = !matches!(&reply, Err(failure) if failure.applied != Applied::No);
+    match reply {
+        Ok(EnqueueReply::Stored) => {
+            telemetry::stored(&key, manager.0.context.redact_keys, function.path, ticket);
+            Ok(ticket)
+        }
+        Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
+        Err(failure) => Err(client.error(Some(key), failure)),
+    }
+}
+
+pub(super) fn new_job(
+    manager: &LockManager,
+    key: &Key,
+    function: &'static Function,
+    delay: Option<Duration>,
+    arguments: Arguments,
+) -> Result<NewJob, LockError> {
+    let settings = &manager.0.context.queue;
+    let arguments = arguments.0.map_err(|unstorable| LockError::Unstorable {
+        key: key.clone(),
+        argument: unstorable.name,
+        source: unstorable.error,
+    })?;
+    let mut trace = BTreeMap::new();
+    if let Some(propagation) = &settings.propagation {
+        propagation.inject(&mut trace);
+    }
+    let payload = Payload {
+        function: function.path.to_owned(),
+        arguments: Stored(arguments),
+        trace,
+    };
+    let payload = payload.encode();
+    if payload.len() > settings.max_payload_bytes {
+        return Err(LockError::JobTooLarge {
+            key: key.clone(),
+            bytes: payload.len(),
+            limit: settings.max_payload_bytes,
+        });
+    }
+    Ok(NewJob {
+        id: Ticket::random().0,
+        group: key.as_str().to_owned(),
+        payload,
+        // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
+        // zero when it is doubled for each retry.
+        delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
+        max_attempts: function.attempts,
+        limit: settings.max_jobs,
+    })
+}
+
+/// Withdraws the job if this guard is dropped before the backend has replied.
+struct PendingEnqueue<'a> {
+    client: &'a JobStoreClient,
+    ticket: Ticket,
+    has_reply: bool,
+}
+
+impl Drop for PendingEnqueue<'_> {
+    fn drop(&mut self) {
+        if self.has_reply {
+            return;
+        }
+        let (Ticket(id), context) = (self.ticket, Arc::clone(&self.client.context));
+        self.client.request_in_background(
+            &TaskTracker::new(),
+            WITHDRAWAL_RETRY,
+            move |store, timeout| store.withdraw(id, timeout),
+            move |withdrawn| {
+                if let Err(failure) = withdrawn {
+                    telemetry::not_withdrawn(&context, Ticket(id), &failure.reason);
+                }
+            },
+        );
+    }
+}

@@ -1,0 +1,238 @@
+//! The state of a job, as `Queue` returns it.
+
+use std::fmt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::Ticket;
+use super::payload::Payload;
+use crate::backend::job_store::{JobRecord, JobState};
+use crate::key::Key;
+
+/// How a job ended.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum JobOutcome {
+    /// The job's body returned `Ok`, or the lease was lost and the `compensate` function returned
+    /// `Ok`.
+    Done,
+    /// [`Queue::cancel`](crate::jobs::Queue::cancel) or [`Queue::purge`](crate::jobs::Queue::purge)
+    /// deleted the job.
+    Cancelled,
+    /// The job is a dead letter: it failed, and runs again only if you retry it.
+    Dead {
+        /// The machine-readable reason.
+        cause: FailureReason,
+        /// The human-readable error of the last attempt.
+        error: String,
+    },
+    /// No job with this ticket is known: it was never enqueued, or it finished more than ten
+    /// minutes ago.
+    Unknown,
+}
+
+/// The reason why a job became a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum FailureReason {
+    /// In the last attempt, the body or the compensation returned an error.
+    Failed,
+    /// In the last attempt, the body panicked.
+    Panicked,
+    /// In the last attempt, the body did not run to completion: the lease was lost, or the worker
+    /// stopped.
+    Exhausted,
+    /// For an hour, no worker had the job's function.
+    UnknownFunction,
+    /// No worker could deserialize the job's arguments for an hour, or the stored job is malformed.
+    Unreadable,
+    /// For an hour, no worker had all the values that the function's `#[state]` parameters need.
+    MissingState,
+    /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or
+    /// the key holds a value that is not a lock.
+    Refused,
+    /// Another version of this library stored a cause that this version does not know.
+    Unknown,
+}
+
+impl FailureReason {
+    const KNOWN: [Self; 7] = [
+        Self::Failed,
+        Self::Panicked,
+        Self::Exhausted,
+        Self::UnknownFunction,
+        Self::Unreadable,
+        Self::MissingState,
+        Self::Refused,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::Panicked => "panicked",
+            Self::Exhausted => "exhausted",
+            Self::UnknownFunction => "unknown function",
+            Self::Unreadable => "unreadable",
+            Self::MissingState => "missing state",
+            Self::Refused => "refused",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    pub(super) fn of(name: &str) -> Self {
+        let known = Self::KNOWN.into_iter().find(|cause| cause.name() == name);
+        known.unwrap_or(Self::Unknown)
+    }
+}
+
+impl fmt::Display for FailureReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// A snapshot of a job. All times come from the backend's clock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Job {
+    record: JobRecord,
+    key: Key,
+    function: Option<String>,
+    arguments: String,
+}
+
+impl Job {
+    pub(super) fn new(record: JobRecord) -> Self {
+        let (arguments, function) = match Payload::decode(&record.payload) {
+            Ok(payload) => (payload.arguments.to_json(), Some(payload.function)),
+            Err(_) => (record.payload.clone(), None),
+        };
+        Self {
+            key: Key::from(record.group.as_str()),
+            record,
+            function,
+            arguments,
+        }
+    }
+
+    /// Returns the ticket, which identifies the job.
+    #[must_use]
+    pub fn ticket(&self) -> Ticket {
+        Ticket(self.record.id)
+    }
+
+    /// Returns the state of the job.
+    #[must_use]
+    pub fn state(&self) -> JobState {
+        self.record.state
+    }
+
+    /// Returns the key of the lock that the job needs.
+    #[must_use]
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// Returns the path of the job's function, such as `shop::orders::ship`, or `None` if the
+    /// stored job cannot be decoded.
+    #[must_use]
+    pub fn function(&self) -> Option<&str> {
+        self.function.as_deref()
+    }
+
+    /// Returns the arguments as a JSON object, keyed by parameter name. If the stored job cannot be
+    /// decoded, returns its raw text instead.
+    ///
+    /// An argument that JSON cannot represent exactly is written in [RON](https://docs.rs/ron):
+    /// `{"note":{"$ron":"Some(None)"}}`.
+    #[must_use]
+    pub fn arguments(&self) -> &str {
+        &self.arguments
+    }
+
+    /// Returns the time at which the job was enqueued.
+    #[must_use]
+    pub fn stored_at(&self) -> SystemTime {
+        system_time(self.record.stored)
+    }
+
+    /// Returns the scheduled time of the next attempt. The job may run earlier if its lock is
+    /// released.
+    ///
+    /// `None` unless the state is [`JobState::Due`] or [`JobState::Delayed`].
+    #[must_use]
+    pub fn next_attempt_at(&self) -> Option<SystemTime> {
+        self.time_in_state(&[JobState::Due, JobState::Delayed])
+    }
+
+    /// Returns the time at which other workers may take over the job. Its worker keeps extending
+    /// this deadline while it runs the job.
+    ///
+    /// `None` unless the state is [`JobState::Running`].
+    #[must_use]
+    pub fn lease_expires_at(&self) -> Option<SystemTime> {
+        self.time_in_state(&[JobState::Running])
+    }
+
+    /// Returns the time at which a worker first found that it cannot run the job. If no other
+    /// worker can run it within an hour, the job becomes a dead letter.
+    ///
+    /// `None` unless the state is [`JobState::Unsupported`].
+    #[must_use]
+    pub fn unsupported_since(&self) -> Option<SystemTime> {
+        self.time_in_state(&[JobState::Unsupported])
+    }
+
+    /// Returns the time at which the job became a dead letter.
+    ///
+    /// `None` unless the state is [`JobState::Dead`].
+    #[must_use]
+    pub fn died_at(&self) -> Option<SystemTime> {
+        self.time_in_state(&[JobState::Dead])
+    }
+
+    fn time_in_state(&self, states: &[JobState]) -> Option<SystemTime> {
+        states.contains(&self.record.state).then(|| system_time(self.record.at))
+    }
+
+    /// Returns the number of attempts that have ended.
+    #[must_use]
+    pub fn attempts_made(&self) -> u32 {
+        self.record.attempts_made
+    }
+
+    /// Returns the attribute's `attempts` option. After this many attempts, the job becomes a dead
+    /// letter.
+    ///
+    /// The first crash of a worker uses no attempt. Crashes make the job a dead letter no earlier
+    /// than the third one, even if the option is lower.
+    #[must_use]
+    pub fn max_attempts(&self) -> u32 {
+        self.record.max_attempts
+    }
+
+    /// Returns the owner label, such as `web-2:4711`, of the process that is running the job.
+    /// `None` unless the state is [`JobState::Running`].
+    #[must_use]
+    pub fn worker(&self) -> Option<&str> {
+        self.record.worker.as_deref()
+    }
+
+    /// Returns the reason why the job is a dead letter. In the state [`JobState::Unsupported`],
+    /// returns the reason why no worker has been able to run it.
+    #[must_use]
+    pub fn cause(&self) -> Option<FailureReason> {
+        self.record.cause.as_deref().map(FailureReason::of)
+    }
+
+    /// Returns the error of the last attempt. In the state [`JobState::Unsupported`], returns a
+    /// text that explains why the worker could not run the job.
+    #[must_use]
+    pub fn last_error(&self) -> Option<&str> {
+        self.record.error.as_deref()
+    }
+}
+
+fn system_time(millis: u64) -> SystemTime {
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(millis))
+        .unwrap_or(UNIX_EPOCH)
+}

@@ -1,0 +1,107 @@
+//! `PreparedJob`: a job that is enqueued inside the user's PostgreSQL transaction.
+
+use std::cell::Cell;
+use std::fmt;
+use std::pin::pin;
+use std::task::{Context, Waker};
+
+use super::{Queued, Ticket};
+use crate::backend::job_store::NewJob;
+use crate::backend::postgres::{jobs, json};
+use crate::error::LockError;
+
+tokio::task_local! {
+    /// Receives the job from the annotated function that `PreparedJob::new` is polling.
+    static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
+}
+
+/// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
+///
+/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
+/// the job is never enqueued. [`guide::transactions`](crate::guide::transactions) has an example.
+#[derive(Clone)]
+#[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
+pub struct PreparedJob {
+    value: String,
+    ticket: Ticket,
+}
+
+impl PreparedJob {
+    /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`.
+    pub const SQL: &str = "SELECT distributed_lock.enqueue($1)";
+
+    /// Prepares a job from the future of an annotated function: `PreparedJob::new(send_mail(id))`,
+    /// without `.await`. The function's body does not run, and no request is sent.
+    ///
+    /// Pass the function's future directly. `call` is polled once, so any code that you wrap around
+    /// the function runs immediately.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidOption`] unless `call` calls exactly one function with
+    ///   `on_conflict = "queue"` and completes in its first poll.
+    /// - [`LockError::Unsupported`] if the URL of the function's manager is not `postgres://`.
+    /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
+    ///   [`LockError::JobTooLarge`], as for every job.
+    pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
+        let prepared = PREPARED.sync_scope(Cell::new(None), || {
+            let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
+            PREPARED.with(Cell::take).filter(|_| has_ended)
+        });
+        prepared.unwrap_or_else(|| Err(not_one_call()))
+    }
+
+    /// Returns the encoded job, to bind to `$1` in [`PreparedJob::SQL`].
+    #[must_use]
+    pub fn value(&self) -> &str {
+        &self.value
+    }
+
+    /// Returns the ticket for looking up the job in the [`Queue`](crate::jobs::Queue) after the
+    /// commit.
+    #[must_use]
+    pub fn ticket(&self) -> Ticket {
+        self.ticket
+    }
+
+    pub(super) fn of_job(namespace: &str, job: &NewJob) -> Self {
+        Self {
+            value: json::encode(&jobs::enqueue_request(namespace, job)),
+            ticket: Ticket(job.id),
+        }
+    }
+}
+
+// `Debug` is implemented by hand to omit the arguments, which may be secret.
+impl fmt::Debug for PreparedJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PreparedJob")
+            .field("ticket", &self.ticket)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns true if [`PreparedJob::new`] is polling the current future. The annotated function must
+/// then prepare a job instead of acquiring its lock.
+pub(super) fn is_wanted() -> bool {
+    PREPARED.try_with(|_| ()).is_ok()
+}
+
+/// Stores `prepared` in `PREPARED`, where [`PreparedJob::new`] picks it up. If an earlier call has
+/// already filled that slot, stores an error instead.
+///
+/// Returns the ticket that the annotated function needs for its return value: the job's ticket, or
+/// a random one if `prepared` is an error. Panics unless [`is_wanted`] is true.
+pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
+    let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
+    PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));
+    ticket
+}
+
+fn not_one_call() -> LockError {
+    LockError::invalid_option(
+        None,
+        "on_conflict",
+        "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`, but the future made no such call, made several, or waited for something else; write, for example, `PreparedJob::new(send_mail(id))`",
+    )
+}

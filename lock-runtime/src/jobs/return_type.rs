@@ -1,0 +1,148 @@
+//! The return types of functions whose calls may be enqueued as jobs.
+
+use super::Ticket;
+use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
+use crate::error::LockError;
+
+/// A return value that can represent a call that was enqueued as a job, for a worker to run later.
+///
+/// A function with `on_conflict = "queue"` returns `Result<T, E>`, where `T` implements this trait.
+/// If somebody else holds the lock, the function returns `Ok(T::queued(ticket))`.
+///
+/// `()` and [`Outcome<_>`](Outcome) implement it. You can implement it for your own types.
+///
+/// ```
+/// use lock_runtime::jobs::{Queued, Ticket};
+///
+/// enum Accepted { Shipped { parcels: u32 }, Later(Ticket) }
+///
+/// impl Queued for Accepted {
+///     fn queued(ticket: Ticket) -> Self {
+///         Accepted::Later(ticket)
+///     }
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot represent a call that was enqueued to run later",
+    label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `Result` whose value implements `Queued`",
+    note = "write `Result<lock_runtime::jobs::Outcome<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::jobs::Queued`, with `fn queued(ticket: lock_runtime::jobs::Ticket) -> Self`"
+)]
+pub trait Queued {
+    /// Returns the value for a call that was enqueued under `ticket`. Its body has not run.
+    fn queued(ticket: Ticket) -> Self;
+}
+
+impl Queued for () {
+    fn queued(_: Ticket) -> Self {}
+}
+
+impl<T> Queued for Outcome<T> {
+    fn queued(ticket: Ticket) -> Self {
+        Self::Queued(ticket)
+    }
+}
+
+/// The result of a call with `on_conflict = "queue"`: the value of the body, or a ticket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Outcome<T> {
+    /// The lock was free, and the body returned this value.
+    Done(T),
+    /// Somebody else held the lock. The call was enqueued as a job, and a worker will run it. Pass
+    /// the ticket to [`Queue`](crate::jobs::Queue) to track the job.
+    Queued(Ticket),
+}
+
+impl<T> Outcome<T> {
+    /// Returns the value of the body, or `None` if the call was enqueued.
+    pub fn done(self) -> Option<T> {
+        match self {
+            Self::Done(value) => Some(value),
+            Self::Queued(_) => None,
+        }
+    }
+
+    /// Returns the ticket, or `None` if the body ran.
+    pub const fn ticket(&self) -> Option<Ticket> {
+        match self {
+            Self::Done(_) => None,
+            Self::Queued(ticket) => Some(*ticket),
+        }
+    }
+}
+
+/// The return types for `on_conflict = "queue"`: `Result<T, E>` where `T: Queued` and
+/// `E: From<LockError>`.
+#[diagnostic::on_unimplemented(
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    label = "this type cannot carry a `LockError`",
+    note = "write `Result<(), E>` or `Result<Outcome<T>, E>` where `E: From<lock_runtime::LockError>`"
+)]
+pub trait Queueable: Sized {
+    /// Returns `Err`, with `error` converted to the function's error type.
+    fn from_lock_error(error: LockError) -> Self;
+    /// Returns the value for an enqueued call.
+    fn queued(ticket: Ticket) -> Self;
+    /// Returns true for `Ok`.
+    fn is_success(&self) -> bool;
+}
+
+impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
+    fn from_lock_error(error: LockError) -> Self {
+        <Self as Lockable>::from_lock_error(error)
+    }
+
+    fn queued(ticket: Ticket) -> Self {
+        Ok(T::queued(ticket))
+    }
+
+    fn is_success(&self) -> bool {
+        self.is_ok()
+    }
+}
+
+/// Builds and inspects values of a queued function's return type `R`. If the body does not run, the
+/// runtime builds an `R` from a `LockError` or a ticket.
+pub struct QueueReturns<R> {
+    pub(super) refused: fn(LockError) -> R,
+    pub(super) queued: fn(Ticket) -> R,
+    pub(super) is_success: fn(&R) -> bool,
+}
+
+/// Creates the [`QueueReturns`] for a return type with `E: From<LockError>`.
+#[must_use]
+pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
+    QueueReturns {
+        refused: R::from_lock_error,
+        queued: R::queued,
+        is_success: R::is_success,
+    }
+}
+
+/// The return types for `on_conflict = "queue"` with `error = …`: `Result<T, E>` where `T: Queued`,
+/// with any `E`.
+#[diagnostic::on_unimplemented(
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    label = "this type cannot carry an error",
+    note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is the type that `error` returns"
+)]
+pub trait FallibleOrQueued: Fallible {
+    /// Returns the value for an enqueued call.
+    fn queued(ticket: Ticket) -> Self;
+}
+
+impl<T: Queued, E> FallibleOrQueued for Result<T, E> {
+    fn queued(ticket: Ticket) -> Self {
+        Ok(T::queued(ticket))
+    }
+}
+
+/// Creates the [`QueueReturns`] for a function with `error = …`. `refused` converts a `LockError`.
+pub fn returns_or_queues_by<R: FallibleOrQueued<Value = T, Error = E>, T, E>(
+    refused: fn(LockError) -> Result<T, E>,
+) -> QueueReturns<R> {
+    QueueReturns {
+        refused: R::refused(refused),
+        queued: R::queued,
+        is_success: |output| output.value().is_some(),
+    }
+}

@@ -1,0 +1,164 @@
+//! The spans and events of jobs.
+
+use std::any::Any;
+
+use tracing::{Span, debug, error, info_span, warn};
+use uuid::Uuid;
+
+use super::Ticket;
+use super::payload::Payload;
+use crate::backend::job_store::{JobResult, LeasedJob, SettleReply};
+use crate::context::ManagerContext;
+use crate::context::warnings::Warning;
+use crate::key::Key;
+use crate::manager::LockManager;
+use crate::telemetry::{millis, shown};
+
+pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
+    debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held");
+}
+
+pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
+    let key = Key::from(job.group.as_str());
+    let span = info_span!(
+        "job",
+        key = %shown(&key, manager.0.context.redact_keys),
+        function = payload.function,
+        ticket = %job.id,
+        attempt = job.attempts_made + 1,
+        age_ms = millis(job.age),
+        outcome = tracing::field::Empty,
+    );
+    if let Some(propagation) = &manager.0.context.queue.propagation
+        && !payload.trace.is_empty()
+    {
+        propagation.extract(&payload.trace, &span);
+    }
+    span
+}
+
+/// Returns `error`, or a placeholder if lock keys are redacted, because an error text may contain a
+/// lock key.
+fn unless_redacted(error: &str, redact: bool) -> &str {
+    if redact {
+        "(hidden, because `redact_keys` is on)"
+    } else {
+        error
+    }
+}
+
+/// Logs how a run of a job ended, and records the outcome in the run's span, `run`. There is no
+/// span if the job's payload could not be decoded.
+pub(super) fn run_settled(
+    run: Option<&Span>,
+    job: &LeasedJob,
+    result: &JobResult,
+    settled: SettleReply,
+    context: &ManagerContext,
+) {
+    let ticket = job.id;
+    let shown_error = |error| unless_redacted(error, context.redact_keys);
+    let outcome = match (settled, result) {
+        (SettleReply::NotLeased, JobResult::Done) => {
+            debug!(%ticket, "job done, but this worker no longer held the job lease");
+            "done"
+        }
+        (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
+            if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
+                warn!(%ticket, suppressed, "the job lease (`job_ttl`) expired while the job was running; another worker may run it, too");
+            }
+            "superseded"
+        }
+        (_, JobResult::Done) => {
+            debug!(%ticket, "job done");
+            "done"
+        }
+        (_, JobResult::Unsupported { cause, error }) => {
+            debug!(%ticket, cause, error = shown_error(error), "this worker cannot run the job, and leaves it to other workers");
+            "unsupported"
+        }
+        (_, JobResult::HandedBack) => {
+            debug!(%ticket, "job handed back to the queue");
+            "handed back"
+        }
+        (_, JobResult::Postponed { delay, error, .. }) => {
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job did not get its lock, and will be retried");
+            "again"
+        }
+        (_, JobResult::Dead { cause, error }) => {
+            error!(%ticket, cause, error = shown_error(error), "job became a dead letter; see `distributed-lock queue`");
+            "dead"
+        }
+        (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
+            error!(%ticket, cause, error = shown_error(error), attempts = job.max_attempts, "job became a dead letter; see `distributed-lock queue`");
+            "dead"
+        }
+        (_, JobResult::Retry { delay, error, .. }) => {
+            if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
+                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job failed and will be retried; later jobs for its key wait");
+            }
+            "again"
+        }
+    };
+    if let Some(run) = run {
+        run.record("outcome", outcome);
+    }
+}
+
+pub(super) fn not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
+    let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) else {
+        return;
+    };
+    warn!(%ticket, reason, suppressed, "an enqueue failed but may have stored its job, and the job could not be withdrawn; it may run although its caller got an error");
+}
+
+pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
+    let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) else {
+        return;
+    };
+    warn!(ticket = %job.id, reason, suppressed, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
+}
+
+/// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
+/// the last attempt or no worker could run them.
+pub(super) fn dead_lettered(calls: &[Uuid]) {
+    for ticket in calls {
+        error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
+    }
+}
+
+pub(super) fn evicted(dead_letters: u64) {
+    error!(
+        dead_letters,
+        "the Redis server has evicted part of the job queue to free memory, and jobs that could not be restored became dead letters; set `maxmemory-policy noeviction`"
+    );
+}
+
+pub(super) fn state_missing(missing: &str) {
+    warn!("{missing}; if no other worker can run this function, its jobs become dead letters after an hour");
+}
+
+/// Warns that this worker cannot run a job of `function`. Called once per function.
+pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
+    let reason = unless_redacted(reason, redact);
+    warn!(
+        function,
+        reason, "this worker cannot run some jobs; if no other worker can, they become dead letters after an hour"
+    );
+}
+
+/// Logs an error if a job's task panicked. That is a bug in this library, because panics of the
+/// job's body are caught inside the task.
+pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
+    if let Err(error) = ended
+        && error.is_panic()
+    {
+        error!(%error, "a worker panicked outside of the body, and the job will be retried; please report this bug");
+    }
+}
+
+pub(super) fn panic_text(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
+    text.unwrap_or_else(|| "the panic has no message".to_owned())
+}

@@ -1,0 +1,210 @@
+//! The worker: runs jobs, each under its lock, until it is stopped.
+
+mod execute;
+mod lock_watches;
+mod poll;
+
+use std::any::Any;
+use std::fmt;
+use std::future::Future;
+use std::time::Duration;
+
+use super::registry::Functions;
+use super::store_client::JobStoreClient;
+use super::telemetry;
+use super::worker_state::WorkerState;
+use crate::error::LockError;
+use crate::manager::LockManager;
+use crate::options::MAX_DURATION;
+
+const DEFAULT_CONCURRENCY: usize = 16;
+const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
+/// The minimum `job_ttl`. With less, there would be no time to retry a failed extension of a job
+/// lease before the lease expires.
+const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
+const DEFAULT_GRACE: Duration = Duration::from_secs(30);
+#[cfg(feature = "metrics")]
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs the jobs of a manager. [`LockManager::worker`] creates one.
+///
+/// A worker finds all functions with `on_conflict = "queue"` automatically, in every crate that is
+/// linked into the binary. You can run several workers, in one process or in many: they share the
+/// jobs.
+///
+/// Workers of different applications, or of different versions of one application, can run at the
+/// same time. If a worker does not have a job's function, cannot read its arguments, or has no
+/// value for a `#[state]` parameter, it leaves the job to the other workers. This does not count as
+/// an attempt; see [`JobState::Unsupported`](crate::jobs::JobState::Unsupported). If a value for a
+/// `#[state]` parameter is missing, the worker logs a warning when it starts.
+///
+/// A worker watches up to 1,000 locks that jobs are waiting for, and starts each of these jobs as
+/// soon as its lock is released. If jobs wait for more locks than that, the remaining jobs start
+/// when their next attempt is scheduled.
+///
+/// ```
+/// # use lock_runtime::{LockError, LockManager};
+/// # async fn serve(locks: LockManager, database: String, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), LockError> {
+/// locks.worker().state(database).concurrency(8).run_until(stopped).await
+/// # }
+/// ```
+#[must_use = "a worker does nothing before `run_until`"]
+pub struct Worker {
+    manager: LockManager,
+    state: WorkerState,
+    concurrency: usize,
+    lease: Duration,
+    grace: Duration,
+}
+
+impl LockManager {
+    /// Returns a worker that runs this manager's jobs.
+    pub fn worker(&self) -> Worker {
+        Worker {
+            manager: self.clone(),
+            state: WorkerState::default(),
+            concurrency: DEFAULT_CONCURRENCY,
+            lease: DEFAULT_JOB_LEASE,
+            grace: DEFAULT_GRACE,
+        }
+    }
+}
+
+impl Worker {
+    /// Sets the value for all `#[state]` parameters of the type `&T`.
+    ///
+    /// There is one value for each type: a second one replaces the first.
+    pub fn state<T: Any + Send + Sync>(mut self, value: T) -> Self {
+        self.state = self.state.with(value);
+        self
+    }
+
+    /// Sets the maximum number of bodies that run at the same time. The default is 16.
+    ///
+    /// The worker starts the next job as soon as a body has succeeded. But the queue counts the
+    /// successful job as running until its lock is released and its result is stored. So the queue
+    /// can report up to twice this many running jobs.
+    pub fn concurrency(mut self, calls: usize) -> Self {
+        self.concurrency = calls;
+        self
+    }
+
+    /// Sets the time after which other workers take over the jobs of a worker that was killed. The
+    /// default is 30 s, the minimum 500 ms.
+    ///
+    /// This does not limit how long a job runs: a live worker keeps extending its job leases.
+    pub fn job_ttl(mut self, lease: Duration) -> Self {
+        self.lease = lease;
+        self
+    }
+
+    /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
+    ///
+    /// After that time, the worker drops the remaining bodies, and other workers run their jobs
+    /// again. The interrupted run does not count as an attempt.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.grace = grace;
+        self
+    }
+
+    /// Runs jobs until `stop` is ready or the manager is shut down.
+    ///
+    /// Then the worker starts no more jobs, and waits for the running bodies for at most the
+    /// [`grace`](Self::grace) period.
+    ///
+    /// Stop the workers before you shut down their manager. The manager's shutdown ends the leases
+    /// of running bodies, and waits only two seconds for pending requests to the backend. If a
+    /// job's result is not stored by then, the job runs again.
+    ///
+    /// If the backend is unavailable, the worker waits for it.
+    ///
+    /// # Errors
+    ///
+    /// The worker returns an error only before it runs the first job:
+    ///
+    /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included),
+    ///   if a function has two `#[state]` parameters of the same type, or if an option of the
+    ///   worker is out of bounds;
+    /// - [`LockError::Unsupported`], if the backend has no job queue;
+    /// - [`LockError::ShutDown`], if the manager is shut down.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime with timers, because the bodies run as tasks of that
+    /// runtime.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the running bodies and releases their locks. Other workers run
+    /// their jobs again.
+    pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
+        let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
+        if self.concurrency == 0 {
+            return invalid("`concurrency` is 0, so no job would ever run; write at least 1".to_owned());
+        }
+        if self.lease < MIN_JOB_LEASE || self.lease > MAX_DURATION {
+            return invalid(format!(
+                "`job_ttl` is {:?}, which is out of bounds; write at least {MIN_JOB_LEASE:?} and at most 100 years",
+                self.lease
+            ));
+        }
+        if self.manager.0.context.shutdown_started.is_cancelled() {
+            return Err(LockError::ShutDown { key: None });
+        }
+        let functions = Functions::of_this_program()?;
+        functions
+            .missing_states(&self.state)
+            .for_each(|missing| telemetry::state_missing(&missing));
+        let client = JobStoreClient::new(&self.manager, None)?;
+        let counts = report_counts(self.manager.clone());
+        tokio::select! {
+            biased;
+            () = poll::run_until(self, functions, client, stop) => {}
+            () = counts => {}
+        }
+        Ok(())
+    }
+}
+
+/// Reports the queue metrics while the worker runs. Never returns.
+#[cfg(feature = "metrics")]
+async fn report_counts(manager: LockManager) {
+    struct Counted;
+    impl Drop for Counted {
+        fn drop(&mut self) {
+            crate::telemetry::metrics::queue(None);
+        }
+    }
+    let _counted = Counted;
+    let mut interval = tokio::time::interval(COUNT_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        interval.tick().await;
+        // Ignore errors: the worker's poll loop logs outages.
+        if let Ok(counts) = manager.queue().counts().await {
+            // These counts must be in the order of `metrics::QUEUE_STATES`.
+            let calls = [
+                counts.due,
+                counts.delayed,
+                counts.running,
+                counts.unsupported,
+                counts.dead,
+            ];
+            crate::telemetry::metrics::queue(Some((calls, counts.oldest_due.unwrap_or_default())));
+        }
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+fn report_counts(_manager: LockManager) -> std::future::Pending<()> {
+    std::future::pending()
+}
+
+impl fmt::Debug for Worker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Worker")
+            .field("manager", &self.manager)
+            .field("concurrency", &self.concurrency)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,76 @@
+//! No other worker gets a job whose body blocks its thread or outlasts the job lease.
+
+use std::time::Duration;
+
+use lock_runtime::jobs::JobState;
+use lock_tests::{Fixture, each_backend};
+
+use crate::support::{Act, Shop, Working, done, ms, no_violation};
+
+/// Shorter than each body here.
+const LEASE: Duration = ms(3_000);
+
+#[tokio::test]
+async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
+    each_backend(async |fixture: Fixture| {
+        let shop = Shop::on(fixture.manager());
+        let ticket = shop.store_free(7, "slow", Act::Linger { ms: 4_000 }).await;
+        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        shop.until_inside(1).await;
+        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+        let queue = fixture.manager().queue();
+        while let Some(call) = queue.get(ticket).await.unwrap() {
+            let stands = (call.state(), call.worker(), call.attempts_made());
+            assert_eq!(stands, (JobState::Running, Some("one"), 0));
+            tokio::time::sleep(ms(20)).await;
+        }
+        done(fixture.manager(), ticket).await;
+        assert_eq!(shop.runs("slow"), 1);
+        no_violation(&shop);
+        one.stop().await;
+        two.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
+    each_backend(async |fixture: Fixture| {
+        let shop = Shop::on(fixture.manager());
+        let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
+        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+        done(fixture.manager(), ticket).await;
+        assert_eq!(shop.runs("busy"), 1);
+        no_violation(&shop);
+        one.stop().await;
+        two.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
+    let fixture = Fixture::redis().await;
+    let shop = Shop::on(fixture.manager());
+    let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
+    let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
+    // On a runtime of its own, of one thread.
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let thread = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(busy.run_until(stopped))
+    });
+    shop.until_begun(1).await;
+    let other = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+    done(fixture.manager(), ticket).await;
+    assert_eq!(shop.runs("busy"), 1);
+    no_violation(&shop);
+    let _ = stop.send(());
+    tokio::task::spawn_blocking(|| thread.join())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    other.stop().await;
+}

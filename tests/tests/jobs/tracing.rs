@@ -1,0 +1,235 @@
+//! Tracing of a job, from enqueue until it runs or becomes a dead letter.
+
+use std::collections::BTreeMap;
+
+use lock_runtime::LockManager;
+use lock_runtime::jobs::{Ticket, TracePropagation};
+use lock_tests::traces::{Fields, Traced, Traces};
+use lock_tests::{Fixture, each_backend, eventually};
+use tracing::Span;
+
+use crate::functions::ship_traced;
+use crate::support::{Act, SOON, Shop, dead, done, hold_key};
+
+/// The events that say this in any of their fields.
+fn events_with(text: &str) -> Vec<Traced> {
+    Traces::of_process().events(|event| event.fields.say(text))
+}
+
+/// The spans around runs of this call's body, one for each run that has begun.
+fn runs(name: &str) -> Vec<Fields> {
+    let of_the_body =
+        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("call") == name;
+    let events = Traces::of_process().events(of_the_body);
+    let run = |event: Traced| event.spans.into_iter().find(|(span, _)| *span == "job");
+    events.into_iter().filter_map(run).map(|(_, fields)| fields).collect()
+}
+
+/// Enqueues a job under the name while its lock is held, then releases it.
+async fn store(locks: &LockManager, shop: &Shop, name: &str, act: Act) -> Ticket {
+    let guard = hold_key(locks, &format!("traced:{name}")).await;
+    let outcome = ship_traced(&shop.at(locks), name.to_owned(), act).await.unwrap();
+    guard.release().await.unwrap();
+    outcome.ticket().unwrap()
+}
+
+#[tokio::test]
+async fn storing_a_call_is_an_event_with_its_key_and_ticket() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let (locks, name) = (fixture.manager(), format!("stored-{}", fixture.name()));
+        let shop = Shop::on(locks);
+        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let events = events_with(&ticket.to_string());
+        let stored = events.iter().find(|event| event.fields.say("stored"));
+        let stored = stored.unwrap_or_else(|| panic!("nothing says that it was stored: {events:?}"));
+        assert_eq!(stored.fields.get("key"), format!("traced:{name}"));
+        assert_eq!(stored.fields.get("ticket"), ticket.to_string());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_body() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let (locks, name) = (fixture.manager(), format!("run-{}", fixture.name()));
+        let shop = Shop::on(locks);
+        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let worker = shop.work(locks);
+        done(locks, ticket).await;
+        let runs = runs(&name);
+        assert_eq!(runs.len(), 1, "{runs:?}");
+        assert_eq!(runs[0].get("key"), format!("traced:{name}"));
+        assert_eq!(runs[0].get("ticket"), ticket.to_string());
+        assert_eq!(runs[0].get("function"), "queue::functions::ship_traced");
+        assert_eq!(runs[0].get("attempt"), "1");
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let name = format!("direct-{}", fixture.name());
+        let shop = Shop::on(fixture.manager());
+        ship_traced(&shop, name.clone(), Act::Note).await.unwrap();
+        assert!(runs(&name).is_empty());
+        let events = events_with(&format!("traced:{name}"));
+        assert!(events.iter().all(|event| !event.is_warning()), "{events:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
+        let shop = Shop::on(locks);
+        let worker = shop.work(locks);
+        let ticket = store(locks, &shop, &name, Act::Fail("no stock".into())).await;
+        dead(locks, ticket).await;
+        let warned = async || {
+            let mut events = events_with("no stock");
+            // In its fields, or in those of the span that it is in.
+            let all = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans);
+            events.retain(|event| event.is_warning() && all(event).contains(&ticket.to_string()));
+            events
+                .iter()
+                .any(|event| all(event).contains(&format!("traced:{name}")))
+        };
+        eventually("a warning about the dead letter", SOON, warned).await;
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_goes_well_is_no_warning() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let (locks, name) = (fixture.manager(), format!("quiet-{}", fixture.name()));
+        let shop = Shop::on(locks);
+        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let worker = shop.work(locks);
+        done(locks, ticket).await;
+        worker.stop().await;
+        let mut events = events_with(&format!("traced:{name}"));
+        events.extend(events_with(&ticket.to_string()));
+        events.retain(|event| event.is_warning());
+        assert!(events.is_empty(), "{events:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn redacted_keys_are_in_no_span_and_no_event() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let locks = fixture.builder().redact_keys(true).connect().await.unwrap();
+        let name = format!("secret-{}", fixture.name());
+        let (shop, key) = (Shop::on(&locks), format!("traced:{name}"));
+        let worker = shop.work(&locks);
+        let good = store(&locks, &shop, &name, Act::Note).await;
+        done(&locks, good).await;
+        let bad = store(&locks, &shop, &name, Act::Fail("no stock".into())).await;
+        dead(&locks, bad).await;
+        let panics = store(&locks, &shop, &name, Act::Panic("no sense".into())).await;
+        dead(&locks, panics).await;
+        worker.stop().await;
+        assert!(!runs(&name).is_empty(), "nothing was traced, so this showed nothing");
+        assert!(!events_with(&bad.to_string()).is_empty() || !runs(&name).is_empty());
+        let events = events_with(&key);
+        assert!(events.is_empty(), "{events:?}");
+        let spans = Traces::of_process().spans(|span| span.fields.say(&key));
+        assert!(spans.is_empty(), "{spans:?}");
+    })
+    .await;
+}
+
+tokio::task_local! {
+    /// What a tracing system knows of who calls.
+    static REQUEST: String;
+}
+
+/// Carries a request's name, and says where it arrived.
+struct Requests;
+
+impl TracePropagation for Requests {
+    fn inject(&self, carrier: &mut BTreeMap<String, String>) {
+        if let Ok(request) = REQUEST.try_with(Clone::clone) {
+            carrier.insert("request".to_owned(), request);
+        }
+    }
+
+    fn extract(&self, carrier: &BTreeMap<String, String>, span: &Span) {
+        let request = carrier.get("request").map_or("none", String::as_str);
+        span.in_scope(|| tracing::info!(request, "arrived"));
+    }
+}
+
+#[tokio::test]
+async fn the_context_of_the_caller_arrives_where_its_call_runs() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let builder = || fixture.builder().trace_propagation(Requests);
+        let (caller, locks) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
+        let name = format!("carried-{}", fixture.name());
+        let request = format!("request-of-{name}");
+        let shop = Shop::on(&caller);
+        let ticket = REQUEST
+            .scope(request.clone(), store(&caller, &shop, &name, Act::Note))
+            .await;
+        let worker = shop.work(&locks);
+        done(&locks, ticket).await;
+        worker.stop().await;
+        let arrived = events_with(&request);
+        assert_eq!(arrived.len(), 1, "{arrived:?}");
+        let (span, fields) = arrived[0].spans.last().unwrap();
+        assert_eq!((*span, fields.get("ticket")), ("job", ticket.to_string().as_str()));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let caller = fixture.builder().trace_propagation(Requests).connect().await.unwrap();
+        let name = format!("not-carried-{}", fixture.name());
+        let shop = Shop::on(&caller);
+        let ticket = REQUEST
+            .scope("nobody asks".to_owned(), store(&caller, &shop, &name, Act::Note))
+            .await;
+        let worker = shop.work(fixture.manager());
+        done(fixture.manager(), ticket).await;
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
+    Traces::of_process();
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
+        let guard = hold_key(fixture.another_manager(), "order:9001").await;
+        let act = Act::Fail("no stock".into());
+        let outcome = crate::functions::ship_soon(&shop, 9001, "retried".into(), act)
+            .await
+            .unwrap();
+        let ticket = outcome.ticket().unwrap().to_string();
+        guard.release().await.unwrap();
+        let worker = shop.work(locks);
+        dead(locks, outcome.ticket().unwrap()).await;
+        let is_about = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans).contains(&ticket);
+        let told = || Traces::of_process().events(is_about).len();
+        // One for the storing, one at least for the attempts before the last, one for the end.
+        eventually("its attempts are told", SOON, async || told() >= 3).await;
+        worker.stop().await;
+    })
+    .await;
+}
