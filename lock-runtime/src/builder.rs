@@ -9,7 +9,7 @@ use tokio::task::unconstrained;
 use tracing::instrument::WithSubscriber;
 
 use crate::backend::net::credentials::Credentials;
-#[cfg(feature = "simulation")]
+#[cfg(feature = "__simulation")]
 use crate::backend::net::stream::Network;
 use crate::backend::net::tls::Tls;
 use crate::backend::settings::BackendSettings;
@@ -45,7 +45,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 pub struct LockManagerBuilder {
     address: Option<BackendAddress>,
-    settings: BackendSettings,
+    pub(crate) settings: BackendSettings,
     redact_keys: bool,
     hand_off: bool,
     wait_for_release: bool,
@@ -302,17 +302,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Configures a manager for the CLI, which never acquires locks. This relaxes the permission
-    /// checks, and skips the wait after a Redlock server restarts.
-    #[cfg(feature = "cli-core")]
-    pub(crate) fn operator(mut self) -> Self {
-        self.settings.is_operator = true;
-        self
-    }
-
     /// Uses a simulated network. The manager then uses the caller's runtime and that runtime's
     /// clock.
-    #[cfg(feature = "simulation")]
+    #[cfg(feature = "__simulation")]
     #[doc(hidden)]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.settings.network = Some(network);

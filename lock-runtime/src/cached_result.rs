@@ -188,21 +188,20 @@ pub(crate) struct NewResult {
     pub(crate) ttl: Duration,
 }
 
-/// A cached result, as the CLI shows it. A field is `None` if an older version of this library did
-/// not store it.
-#[cfg(feature = "cli-core")]
-pub(crate) struct CachedResult {
+/// A cached result, as the CLI shows it. A field is `None` if the record lacks it.
+#[cfg(feature = "__admin")]
+pub struct CachedResult {
     /// The path of the annotated function, or the name of the request.
-    pub(crate) function: Option<String>,
+    pub function: Option<String>,
     /// The time since the result was cached.
-    pub(crate) age: Option<Duration>,
+    pub age: Option<Duration>,
     /// The time until the result expires.
-    pub(crate) remaining: Duration,
+    pub remaining: Duration,
     /// The value as JSON, or the reason why it could not be stored.
-    pub(crate) value: Result<String, String>,
+    pub value: Result<String, String>,
 }
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 impl CachedResult {
     pub(crate) fn new(record: &str, remaining: Duration) -> Self {
         let fields: Fields = serde_json::from_str(record).unwrap_or_default();

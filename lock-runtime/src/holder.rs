@@ -1,5 +1,10 @@
 //! `Holder`: who holds a lock, for operators and error texts.
 
+#![cfg_attr(
+    not(feature = "__admin"),
+    allow(unreachable_pub, reason = "`admin` exports some items")
+)]
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -50,25 +55,25 @@ impl StoredLock {
 /// A PostgreSQL transaction that is still open although the lease that it is tied to has ended. It
 /// keeps the lock held until it commits or rolls back.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OpenTie {
+pub struct OpenTie {
     /// The pid of the PostgreSQL process that runs the transaction. `None` after
     /// `PREPARE TRANSACTION`, or if the server cannot identify the process.
-    pub(crate) pid: Option<u32>,
+    pub pid: Option<u32>,
     /// The lock value of the transaction's lease. With several holders, this may differ from
-    /// [`StoredLock::value`].
+    /// that of the oldest.
     pub(crate) value: String,
     /// The time since the lease ended.
-    pub(crate) overdue: Duration,
+    pub overdue: Duration,
 }
 
 impl OpenTie {
     /// The owner label of the manager that held the lease.
-    pub(crate) fn owner(&self) -> &str {
+    pub fn owner(&self) -> &str {
         ValueParts::of(&self.value).owner
     }
 
     /// The function that held the lease.
-    pub(crate) fn function(&self) -> &str {
+    pub fn function(&self) -> &str {
         ValueParts::of(&self.value).function
     }
 
@@ -79,7 +84,7 @@ impl OpenTie {
     }
 
     /// Names the transaction's process, or says where to look for it.
-    pub(crate) fn process(&self) -> String {
+    pub fn process(&self) -> String {
         match self.pid {
             Some(pid) => format!("pid {pid}"),
             None => "see `pg_stat_activity` and `pg_prepared_xacts`".to_owned(),
@@ -135,10 +140,13 @@ pub struct WaitingProcess {
 /// They cannot have a tab-separated field of their own, because the Redis scripts take an extra
 /// field for the mode of a shared lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct LongHold {
-    pub(crate) is_leader: bool,
-    pub(crate) hold_at_least: Option<Duration>,
-    pub(crate) ttl: Duration,
+pub struct LongHold {
+    /// True for `lead` and `campaign`.
+    pub is_leader: bool,
+    /// The option `hold_at_least`.
+    pub hold_at_least: Option<Duration>,
+    /// The ttl of the lease, or zero if neither of the other fields is set.
+    pub ttl: Duration,
 }
 
 impl LongHold {

@@ -36,8 +36,11 @@
 )]
 
 mod acquire;
+#[cfg(feature = "__admin")]
+#[doc(hidden)]
+pub mod admin;
 #[cfg_attr(
-    not(all(feature = "queue", feature = "redis", feature = "postgres")),
+    not(all(feature = "queue", feature = "redlock", feature = "postgres")),
     allow(
         dead_code,
         unused_imports,
@@ -54,9 +57,6 @@ mod builder;
 #[cfg(feature = "once")]
 mod cached_result;
 mod call;
-#[cfg(feature = "cli-core")]
-#[doc(hidden)]
-pub mod cli;
 mod context;
 mod election;
 #[cfg(feature = "once")]
@@ -125,7 +125,7 @@ pub use shield::layer::{ShieldLayer, ShieldService};
 pub use shield::{Shield, shield};
 
 /// A simulated network, for deterministic tests that run the real client.
-#[cfg(feature = "simulation")]
+#[cfg(feature = "__simulation")]
 #[doc(hidden)]
 pub mod simulation {
     pub use crate::backend::net::stream::{Connecting, Network, Stream};

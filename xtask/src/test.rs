@@ -93,7 +93,7 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
     shell.run(&mut backend_suites(shell, "pgbouncer")?)
 }
 
-/// Runs the tests of TLS with the crypto provider of the feature `cli`; otherwise they use ring.
+/// Runs the tests of TLS with AWS-LC; otherwise they use ring.
 ///
 /// # Errors
 /// When a program is missing, or anything fails.
@@ -102,7 +102,7 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
     let mut command = cargo_test(shell);
     command.args([
         "--features",
-        "lock-runtime/cli",
+        "lock-runtime/tls-aws-lc-rs",
         "--test",
         "faults",
         "--test",

@@ -1,12 +1,12 @@
 //! What operators can do with a backend: inspect, list and force-release locks.
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use super::Backend;
 use super::{BackendFuture, BackendResult, BoxFuture, Claim};
 use crate::holder::HeldLock;
@@ -39,28 +39,33 @@ pub(crate) trait Admin: Send + Sync {
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
 
     /// Returns a view of all namespaces for the CLI, if the backend supports it.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
         None
     }
 }
 
-#[cfg(feature = "cli-core")]
+/// What a scan of the server looks for.
+#[cfg(feature = "__admin")]
 #[derive(Clone, Copy)]
-pub(crate) enum Search {
+pub enum Search {
+    /// Only the namespaces in use.
     Namespaces,
+    /// The namespaces, and the names of locks.
     Everything,
 }
 
-#[cfg(feature = "cli-core")]
-pub(crate) struct SearchPage {
-    pub(crate) namespaces: Vec<String>,
-    /// The names of locks that may be held. [`AllNamespaces::read`] returns only the held ones.
-    pub(crate) names: Vec<String>,
+/// One page of a scan.
+#[cfg(feature = "__admin")]
+pub struct SearchPage {
+    /// The namespaces that this page shows to be in use.
+    pub namespaces: Vec<String>,
+    /// The names of locks that may be held.
+    pub names: Vec<String>,
 }
 
 /// Access to a backend's locks across namespaces.
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 pub(crate) trait AllNamespaces: Send + Sync {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>>;
 

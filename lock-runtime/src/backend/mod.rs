@@ -39,8 +39,10 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::admin::Admin;
-#[cfg(feature = "cli-core")]
-pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
+#[cfg(feature = "__admin")]
+pub(crate) use self::admin::AllNamespaces;
+#[cfg(feature = "__admin")]
+pub use self::admin::{Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
 #[cfg(feature = "postgres")]

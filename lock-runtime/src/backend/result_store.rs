@@ -22,14 +22,14 @@ pub(crate) trait ResultStore: Send + Sync {
 
     /// Returns the cached result for the lock `name`. Only the CLI needs this method, because an
     /// acquire returns the result.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn load<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<String>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Returns the time until the cached result for the lock `name` expires, or `None` if there is
     /// no result. Only the CLI needs this method, so the in-memory backend keeps the default.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn remaining<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
         Box::pin(std::future::ready(Ok(None)))
     }

@@ -8,8 +8,10 @@ use url::Url;
 use super::custom::{CustomBackend, DynStore};
 use super::memory::MemoryBackend;
 use super::net::url::{check_login, parse};
+#[cfg(feature = "redlock")]
+use super::redis::redlock::RedlockBackend;
 #[cfg(feature = "redis")]
-use super::redis::{RedisBackend, client::host_list::HostList, redlock::RedlockBackend};
+use super::redis::{RedisBackend, client::host_list::HostList};
 use super::settings::BackendSettings;
 use super::{Backend, invalid};
 use crate::background::clock::ClockSource;
@@ -56,13 +58,13 @@ pub(crate) fn open(
         BackendAddress::Store(store) => Arc::new(CustomBackend::new(Arc::clone(store), settings)?),
         #[cfg(feature = "sqlx")]
         BackendAddress::SqlxPool(pool) => Arc::new(super::postgres::sqlx_pool::open(pool, settings)?),
-        #[cfg(feature = "redis")]
+        #[cfg(feature = "redlock")]
         BackendAddress::Redlock(urls) => {
             let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
             Arc::new(RedlockBackend::new(&urls?, settings)?)
         }
-        #[cfg(not(feature = "redis"))]
-        BackendAddress::Redlock(_) => return Err(missing_feature("Redis", "redis")),
+        #[cfg(not(feature = "redlock"))]
+        BackendAddress::Redlock(_) => return Err(missing_feature("Redlock", "redlock")),
     };
     let is_in_process = matches!(address, BackendAddress::Url(url) if url.starts_with("memory:"));
     let clock_source = match (&settings.network, is_in_process) {
@@ -117,16 +119,16 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
             }
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
         }
-        #[cfg(feature = "redis")]
+        #[cfg(feature = "redlock")]
         "redlock" => Ok(Arc::new(RedlockBackend::new(&HostList::split(url)?.urls()?, settings)?)),
+        #[cfg(not(feature = "redlock"))]
+        "redlock" => Err(missing_feature("Redlock", "redlock")),
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(Arc::new(super::postgres::PostgresBackend::new(url, None, settings)?)),
         #[cfg(not(feature = "postgres"))]
         "postgres" | "postgresql" => Err(missing_feature("PostgreSQL", "postgres")),
         #[cfg(not(feature = "redis"))]
-        scheme if scheme.starts_with("redis") || ["unix", "redlock"].contains(&scheme) => {
-            Err(missing_feature("Redis", "redis"))
-        }
+        scheme if scheme.starts_with("redis") || scheme == "unix" => Err(missing_feature("Redis", "redis")),
         _ => Err(invalid(
             "scheme",
             format!("`{scheme}://` is unknown; use {}", schemes()),
@@ -143,7 +145,7 @@ fn schemes() -> String {
         ("`redis+sentinel://`", redis),
         ("`redis+cluster://` (`valkey` is an alias of `redis`)", redis),
         ("`unix://`", redis),
-        ("`redlock://`", redis),
+        ("`redlock://`", cfg!(feature = "redlock")),
         ("`postgres://`", cfg!(feature = "postgres")),
     ];
     let enabled: Vec<_> = schemes
@@ -155,7 +157,7 @@ fn schemes() -> String {
     format!("{}{or}`memory://`", enabled.join(", "))
 }
 
-#[cfg(feature = "redis")]
+#[cfg(feature = "redlock")]
 fn single_server_url(url: &str) -> Result<Url, LockError> {
     check_login(url)?;
     let url = parse(&replace_valkey(url))?;
@@ -170,7 +172,7 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
     }
 }
 
-#[cfg(not(all(feature = "redis", feature = "postgres")))]
+#[cfg(not(all(feature = "redlock", feature = "postgres")))]
 fn missing_feature(server: &str, feature: &str) -> LockError {
     invalid(
         "scheme",

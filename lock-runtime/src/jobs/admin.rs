@@ -52,7 +52,7 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// ```
 #[derive(Debug, Clone)]
 pub struct Queue {
-    manager: LockManager,
+    pub(crate) manager: LockManager,
 }
 
 impl LockManager {
@@ -191,25 +191,6 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Tells the workers about a change that an operator made to the queue, so that they log it.
-    #[cfg(feature = "cli-core")]
-    pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
-        let change = format!("{}: {change}", self.manager.0.context.owner);
-        self.request(move |store, timeout| store.announce(change.clone(), timeout))
-            .await
-    }
-
-    /// Returns the first `limit` unfinished jobs for the lock `key`, in the order in which they
-    /// will run. Also returns the total number of unfinished jobs for that lock.
-    #[cfg(feature = "cli-core")]
-    pub(crate) async fn unfinished(&self, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
-        let key = key.to_owned();
-        let page = self
-            .request(move |store, timeout| store.list_group(key.clone(), limit, timeout))
-            .await?;
-        Ok((page.jobs.into_iter().map(Job::new).collect(), page.count))
-    }
-
     async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
         self.sweep_dead_at(self.timed_counts().await?.now, action, age).await
     }
@@ -243,7 +224,7 @@ impl Queue {
         self.request(move |store, timeout| store.find(ticket.0, timeout)).await
     }
 
-    async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
+    pub(crate) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
         client
             .request(request)

@@ -100,7 +100,7 @@ pub struct Job {
 }
 
 impl Job {
-    pub(super) fn new(record: JobRecord) -> Self {
+    pub(crate) fn new(record: JobRecord) -> Self {
         let (arguments, function) = match Payload::decode(&record.payload) {
             Ok(payload) => (payload.arguments.to_json(), Some(payload.function)),
             Err(_) => (record.payload.clone(), None),

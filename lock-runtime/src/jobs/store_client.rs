@@ -140,7 +140,7 @@ impl JobStoreClient {
     }
 }
 
-pub(super) trait StoreRequest<T>:
+pub(crate) trait StoreRequest<T>:
     for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
 }

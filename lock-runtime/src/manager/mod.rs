@@ -49,7 +49,7 @@ pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockErro
 pub(crate) type Precondition = BoxFuture<'static, Result<(), LockError>>;
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Acquires and renews locks in one backend. This is the entry point of the crate.
 ///
@@ -159,20 +159,6 @@ impl LockManager {
         Holders::new(self.clone(), prefix.into())
     }
 
-    /// Returns the last successful run of the periodic job `key`, or `None` if none is recorded.
-    #[cfg(feature = "cli-core")]
-    pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::Record>, LockError> {
-        use crate::backend::{RecordKind, retry_transient};
-        use crate::background::runtime::Deadline;
-
-        let schedules = self.0.context.capabilities.schedules(&key)?;
-        let deadline = Deadline::after(&self.0.background(&key)?, INSPECT_TIMEOUT);
-        let status = self.request(key, async |name| {
-            retry_transient(&deadline, || schedules.read(name, RecordKind::Success, deadline.left())).await
-        });
-        Ok(status.await?.1)
-    }
-
     fn own_fence(&self, token: Uuid) -> Option<Fence> {
         let mut acquirers = self.0.acquirers().into_iter();
         acquirers.find_map(|acquirer| acquirer.active_leases.fence_of(token))
@@ -215,21 +201,20 @@ impl LockManager {
         self.request(key, release).await
     }
 
-    /// Returns a manager for another namespace that uses the same connections, for admin requests
-    /// only. Returns `None` if the backend does not support this.
-    #[cfg(feature = "cli-core")]
-    pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
-        let own = &self.0.context;
-        let Some(all) = own.capabilities.admin(None)?.all_namespaces() else {
-            return Ok(None);
-        };
+    /// Returns a manager for another namespace that shares this one's background thread.
+    #[cfg(feature = "__admin")]
+    pub(crate) fn with_backend(
+        &self,
+        backend: Arc<dyn crate::backend::Backend>,
+        namespace: &str,
+    ) -> Result<Self, LockError> {
         let background = self.0.background(&Key::empty())?;
-        let context = ManagerContext::new(all.in_namespace(namespace), namespace.to_owned(), &own.owner);
+        let context = ManagerContext::new(backend, namespace.to_owned(), &self.0.context.owner);
         let inner = ManagerInner::new(context, ClockSource::Real);
         inner
             .background
             .get_or_init(|| Acquirer::new(Arc::clone(&inner.context), background));
-        Ok(Some(Self(Arc::new(inner))))
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Closes this manager, and releases all its locks. Call it as the last step when a service
@@ -323,7 +308,7 @@ impl LockManager {
     }
 
     /// Validates `key`, and calls `request` with the lock's full name in the backend.
-    async fn request<T>(
+    pub(crate) async fn request<T>(
         &self,
         mut key: Key,
         request: impl AsyncFnOnce(&str) -> BackendResult<T>,

@@ -10,8 +10,6 @@ use serde_json::value::RawValue;
 
 use crate::acquire::Acquisition;
 use crate::backend::RecordKind;
-#[cfg(feature = "cli-core")]
-use crate::cached_result::CachedResult;
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
@@ -60,24 +58,6 @@ impl LockManager {
             let records =
                 [RecordKind::Attempt, RecordKind::Success].map(|kind| schedules.forget(name, kind, INSPECT_TIMEOUT));
             Ok(try_join_all(records.into_iter().chain([result])).await?.contains(&true))
-        })
-        .await
-    }
-
-    #[cfg(feature = "cli-core")]
-    pub(crate) async fn cached_result(&self, key: Key) -> Result<Option<CachedResult>, LockError> {
-        use crate::backend::retry_transient;
-        use crate::background::runtime::Deadline;
-
-        let results = self.0.context.capabilities.results(&key)?;
-        let deadline = Deadline::after(&self.0.background(&key)?, INSPECT_TIMEOUT);
-        self.request(key, async |name| {
-            let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
-                return Ok(None);
-            };
-            let load = || results.load(name, deadline.left());
-            let record = retry_transient(&deadline, load).await?;
-            Ok(record.map(|record| CachedResult::new(&record, remaining)))
         })
         .await
     }

@@ -9,9 +9,8 @@ const SOURCES: &str = "lock-runtime/src";
 /// From the top. A name is a file or a folder of `lock-runtime/src`, and a file belongs to the
 /// longest name that fits. The names of one layer do not import each other. So there is no cycle
 /// between folders.
-const LAYERS: [&[&str]; 22] = [
-    &["bin"],
-    &["cli", "postgres"],
+const LAYERS: [&[&str]; 21] = [
+    &["admin", "postgres"],
     &["jobs", "election"],
     &["request"],
     &["guard", "call"],

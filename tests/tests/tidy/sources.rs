@@ -31,6 +31,7 @@ fn the_comments_of_the_libraries_are_wrapped_at_100_columns() {
     let mut findings = Vec::new();
     for (folder, extension) in [
         ("lock-kubernetes/src", ".rs"),
+        ("lock-cli/src", ".rs"),
         ("lock-etcd/src", ".rs"),
         ("lock-macros/src", ".rs"),
         ("lock-runtime/src", ".rs"),

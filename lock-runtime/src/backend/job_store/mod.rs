@@ -281,7 +281,7 @@ pub(crate) struct JobRecord {
 }
 
 /// The first jobs of a group. A group is all jobs that need the same lock.
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 #[derive(Debug, Default)]
 pub(crate) struct GroupPage {
     pub(crate) jobs: Vec<JobRecord>,
@@ -380,7 +380,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
 
     /// Tells all workers that an operator has changed the job queue, so that they can log the
     /// change.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn announce(&self, _change: String, _timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -395,7 +395,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// calls this. The default returns no jobs.
     ///
     /// A long group may take several requests, and `timeout` applies to each.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn list_group(&self, _group: String, _limit: u32, _timeout: Duration) -> BackendFuture<'_, GroupPage> {
         Box::pin(std::future::ready(Ok(GroupPage::default())))
     }

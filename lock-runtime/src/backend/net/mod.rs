@@ -3,7 +3,7 @@
 pub(crate) mod credentials;
 pub(crate) mod socket;
 #[cfg_attr(
-    not(feature = "simulation"),
+    not(feature = "__simulation"),
     allow(unreachable_pub, reason = "public for simulations only")
 )]
 pub(crate) mod stream;

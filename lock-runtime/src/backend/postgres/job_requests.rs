@@ -85,7 +85,7 @@ pub(super) enum Request<'a> {
     MakeDue {
         id: Uuid,
     },
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     Announce {
         change: String,
     },
@@ -96,7 +96,7 @@ pub(super) enum Request<'a> {
         limit: u32,
         max_bytes: u32,
     },
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     ListGroup {
         key: String,
         limit: u32,

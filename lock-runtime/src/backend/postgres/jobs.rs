@@ -14,7 +14,7 @@ use super::error::unreadable_reply;
 use super::job_requests::{Counts, Envelope, Found, Job, Leased, Request};
 use super::json::millis;
 use crate::backend::BackendFuture;
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
@@ -143,7 +143,7 @@ impl JobStore for PostgresJobStore {
         self.change(Request::MakeDue { id }, timeout)
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn announce(&self, change: String, timeout: Duration) -> Reply<()> {
         self.query(Request::Announce { change }, timeout)
     }
@@ -159,7 +159,7 @@ impl JobStore for PostgresJobStore {
         })
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn list_group(&self, group: String, limit: u32, timeout: Duration) -> Reply<GroupPage> {
         let request = Request::ListGroup { key: group, limit };
         read(self.query(request, timeout), |(count, jobs): (u64, Vec<Job>)| {

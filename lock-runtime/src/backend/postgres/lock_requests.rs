@@ -43,7 +43,7 @@ pub(super) enum Request<'a> {
         kind: &'a str,
         key: &'a str,
     },
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     ResultRemaining {
         key: &'a str,
     },

@@ -46,7 +46,7 @@ use crate::backend::{
     Renewed, ResultStore, ScheduleStore, SubscribeTo, Subscription, admit, invalid, renewed_together,
     retry_transient_if, runtime_ended,
 };
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
 use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
@@ -430,7 +430,7 @@ impl Admin for PostgresBackend {
         }))
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
@@ -475,12 +475,12 @@ impl ResultStore for PostgresBackend {
         self.send(Request::ReleaseWithResult(request), timeout)
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn load<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.send(Request::Recall { kind: "result", key }, timeout)
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn remaining<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
         let remaining = self.send_with_retries(Request::ResultRemaining { key }, timeout);
         Box::pin(remaining.map_ok(|ms: Option<u64>| ms.map(Duration::from_millis)))
@@ -528,7 +528,7 @@ impl ScheduleStore for PostgresBackend {
     }
 }
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 impl AllNamespaces for PostgresBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};

@@ -57,7 +57,7 @@ impl Admin for RedisBackend {
         Box::pin(locks)
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
         Some(Box::new(self.clone()))
     }

@@ -20,8 +20,9 @@ pub(super) mod client;
 mod jobs;
 mod key_names;
 mod migrating_holders;
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 mod namespaces;
+#[cfg(feature = "redlock")]
 pub(super) mod redlock;
 mod release;
 mod renew;
@@ -168,7 +169,7 @@ impl RedisBackend {
     }
 
     /// Returns a backend that uses the same connections but another namespace.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
         let shared = &self.0;
         Self(Arc::new(RedisShared {

@@ -37,12 +37,12 @@ impl ResultStore for RedisBackend {
         })
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         Box::pin(self.read_result(name, timeout))
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn remaining<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
         Box::pin(async move {
             let pttl = command(("PTTL", self.names().result(name)));

@@ -16,14 +16,7 @@ mod periodic;
 mod queue;
 mod stores;
 
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    #[cfg(feature = "operators")]
-    if std::env::args().nth(1).as_deref() == Some("distributed-lock") {
-        // The operator's program, as it is installed.
-        return lock_runtime::cli::main(std::env::args_os().skip(1));
-    }
+fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
@@ -39,8 +32,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | distributed-lock | etcd | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
         ),
     }
-    ExitCode::SUCCESS
 }

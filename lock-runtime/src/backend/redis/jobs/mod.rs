@@ -9,7 +9,7 @@ mod scripts;
 #[cfg(test)]
 pub(super) mod tests;
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
 };
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
@@ -233,7 +233,7 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("make_due", script, timeout, |reply| reply::flag(reply).map(drop)))
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn announce(&self, change: String, timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(async move {
             let deadline = crate::backend::deadline(&self.background, timeout)?;
@@ -254,7 +254,7 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("list", script, timeout, move |reply| reply::listed(reply, state)))
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn list_group(&self, group: String, limit: u32, timeout: Duration) -> BackendFuture<'_, GroupPage> {
         Box::pin(async move {
             let mut cursor = (String::new(), 0);

@@ -1,6 +1,6 @@
 //! Parses the replies of the scripts. `None` means that the reply is unexpected.
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use redis::Value;
 use uuid::Uuid;
 
 use super::repair::RepairStatus;
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
@@ -133,7 +133,7 @@ pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
 
 /// Parses the reply of `list_group.lua`. `Continue((cursor, count))` means: call the script again
 /// with these arguments.
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64)>> {
     let [count, rest] = array(reply)? else {
         return None;

@@ -8,17 +8,17 @@ use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::RedlockBackend;
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use super::fence_proposer::FenceProposals;
 use super::servers::QuorumServers;
 use super::{no_majority, quorum};
 use crate::backend::redis::admin::new_names;
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::redis::namespaces;
 use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim};
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
@@ -49,7 +49,7 @@ impl Admin for RedlockBackend {
         }))
     }
 
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
         Some(Box::new(Self(Arc::clone(&self.0))))
     }
@@ -109,7 +109,7 @@ fn merged(
     Box::pin(names.take_while(|page| ready(page.is_some())).filter_map(ready))
 }
 
-#[cfg(feature = "cli-core")]
+#[cfg(feature = "__admin")]
 impl AllNamespaces for RedlockBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         let pattern = || namespaces::pattern(wanted);
@@ -128,7 +128,7 @@ impl AllNamespaces for RedlockBackend {
 
 impl QuorumServers {
     /// Returns a copy that uses another namespace and shares the connections to the servers.
-    #[cfg(feature = "cli-core")]
+    #[cfg(feature = "__admin")]
     fn in_namespace(&self, namespace: &str) -> Self {
         let members = self.members.iter().map(|member| member.in_namespace(namespace));
         Self {

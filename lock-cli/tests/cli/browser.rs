@@ -5,18 +5,16 @@ use std::process::Stdio;
 
 use fantoccini::{Client, ClientBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
-use lock_tests::eventually_blocking;
 use lock_tests::process::{Owned, Piped, command, find_program};
 use lock_tests::server::unused_port;
+use lock_tests::{TIMEOUT, eventually_blocking};
 use serde_json::{Map, json};
 use tempfile::TempDir;
-
-use crate::support::SOON;
 
 pub(crate) struct Browser {
     pub(crate) client: Client,
     _driver: Piped,
-    /// Not started by the driver, which would leave it behind.
+    /// Started by the test, because a killed driver would leave its own browser running.
     _chromium: Owned,
     _profile: TempDir,
 }
@@ -25,7 +23,7 @@ impl Browser {
     /// `light` or `dark`: the colours that the user prefers.
     pub(crate) async fn start(width: u32, height: u32, colours: &str) -> Browser {
         let profile = tempfile::tempdir().unwrap();
-        let mut chromium = command(find_program("chromium").expect("`cargo xtask test` installs chromium"));
+        let mut chromium = command(find_program("chromium").expect("`cargo xtask ci` installs chromium"));
         chromium.args([
             "--headless",
             "--disable-gpu",
@@ -55,7 +53,7 @@ impl Browser {
         chromium.arg("about:blank").stdout(Stdio::null()).stderr(Stdio::null());
         let chromium = Owned::spawn(chromium);
         let mut address = String::new();
-        eventually_blocking("chromium listens", SOON, || {
+        eventually_blocking("chromium listens", TIMEOUT, || {
             let file = fs::read_to_string(profile.path().join("DevToolsActivePort"));
             let port = file.ok().and_then(|text| Some(text.split_once('\n')?.0.to_owned()));
             address = port.map_or_else(String::new, |port| format!("127.0.0.1:{port}"));

@@ -8,13 +8,13 @@ use fantoccini::{Client, Locator};
 use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
 use lock_tests::process::Piped;
-use lock_tests::{RedisServer, eventually, spawn, within};
+use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::support::{SOON, dead_letter, lead, program, tied_transaction, web_1};
+use crate::support::{dead_letter, lead, program, tied_transaction, web_1};
 
-/// The page for this server.
+/// A running `distributed-lock serve`.
 struct Served {
     url: String,
     _program: Piped,
@@ -40,11 +40,14 @@ async fn text(page: &Client) -> String {
 }
 
 async fn until_shown(page: &Client, what: &str) {
-    eventually(what, SOON, async || text(page).await.contains(what)).await;
+    eventually(what, TIMEOUT, async || text(page).await.contains(what)).await;
 }
 
 async fn until_gone(page: &Client, what: &str) {
-    eventually(&format!("no {what}"), SOON, async || !text(page).await.contains(what)).await;
+    eventually(&format!("no {what}"), TIMEOUT, async || {
+        !text(page).await.contains(what)
+    })
+    .await;
 }
 
 async fn run_script(page: &Client, script: &str) -> Value {
@@ -52,7 +55,7 @@ async fn run_script(page: &Client, script: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_polls_once_a_second_and_shows_a_new_lock() {
+async fn page_polls_every_second_and_shows_new_lock() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
@@ -69,7 +72,7 @@ async fn the_page_polls_once_a_second_and_shows_a_new_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_shows_waiters_counts_and_dead_letters_and_has_no_button() {
+async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     dead_letter(&locks, 7).await;
@@ -106,7 +109,7 @@ async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, Stri
     let script = "const item = [...document.querySelectorAll('#locks li')].find(item => item.firstChild.textContent === arguments[0]);
         return [item?.innerText ?? '', [...item?.querySelectorAll('.alarm') ?? []].map(part => part.textContent).join('')]";
     let mut item = <(String, String)>::default();
-    eventually(&format!("{key} shows {what}"), SOON, async || {
+    eventually(&format!("{key} shows {what}"), TIMEOUT, async || {
         item = serde_json::from_value(page.execute(script, vec![key.into()]).await.unwrap()).unwrap();
         item.0.contains(what)
     })
@@ -115,7 +118,7 @@ async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
+async fn page_highlights_stuck_locks_but_not_healthy_ones() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (server, database) = (RedisServer::start(), TestDatabase::new());
     server.cli(&["ACL", "SETUSER", "operator", "on", ">secret", "+@all", "~*", "&*"]);
@@ -133,7 +136,7 @@ async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
         let name = format!("{}://{address}", login.split_once("://").unwrap().0);
         until_shown(page, &name).await;
         assert!(page.title().await.unwrap().contains(&name));
-        let (_, state) = ask(
+        let (_, state) = http_request(
             &served,
             "GET /state HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
         );
@@ -188,7 +191,7 @@ async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_warns_of_a_leader_that_has_stopped_renewing() {
+async fn page_warns_of_leader_that_stopped_renewing() {
     let server = RedisServer::start();
     // What a leader with a ttl of one day leaves behind, 23 hours after it was killed.
     let value = "00000000-0000-4000-8000-000000000000 web-1\tproject [leader ttl_ms=86400000]\t1000";
@@ -201,7 +204,7 @@ async fn the_page_warns_of_a_leader_that_has_stopped_renewing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_button_does_what_it_says() {
+async fn buttons_retry_dead_letter_and_release_lock() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     dead_letter(&locks, 7).await;
@@ -239,13 +242,16 @@ async fn each_button_does_what_it_says() {
     page.dismiss_alert().await.unwrap();
     click("job").await;
     page.accept_alert().await.unwrap();
-    assert_eq!(within(SOON, "the loss", job.lease().lost()).await, LostReason::Missing);
+    assert_eq!(
+        within(TIMEOUT, "the loss", job.lease().lost()).await,
+        LostReason::Missing
+    );
     until_gone(page, "job").await;
     assert!(other.lease().is_held());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_button_keeps_the_focus_when_the_other_locks_are_released() {
+async fn button_keeps_focus_when_other_locks_disappear() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     let older = locks.lock("order:1").acquire().await.unwrap();
@@ -267,7 +273,7 @@ async fn a_button_keeps_the_focus_when_the_other_locks_are_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_can_be_read_on_a_phone_in_the_dark() {
+async fn page_fits_narrow_screen_and_follows_dark_mode() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let _guard = locks.lock("long-".repeat(60)).acquire().await.unwrap();
@@ -280,7 +286,7 @@ async fn the_page_can_be_read_on_a_phone_in_the_dark() {
         until_shown(page, "long-").await;
         let fits = "return document.documentElement.scrollWidth <= window.innerWidth";
         assert_eq!(run_script(page, fits).await, true);
-        // What the browser paints behind a page without a colour of its own.
+        // `Canvas` is the default background of the colour scheme.
         let canvas =
             "document.body.style.background = 'Canvas'; return getComputedStyle(document.body).backgroundColor";
         backgrounds.push(run_script(page, canvas).await);
@@ -290,7 +296,7 @@ async fn the_page_can_be_read_on_a_phone_in_the_dark() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_says_when_what_it_shows_is_old() {
+async fn page_marks_data_stale_during_outage() {
     let mut server = RedisServer::start();
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
     let page = &browser.client;
@@ -304,31 +310,35 @@ async fn the_page_says_when_what_it_shows_is_old() {
 }
 
 #[test]
-fn other_sites_can_neither_read_nor_change_anything() {
+fn cross_site_requests_are_rejected() {
     let server = RedisServer::start();
     let served = serve(&server, &["--allow-changes"]);
     let own = served.url.strip_prefix("http://").unwrap().to_owned();
     let port = own.rsplit(':').next().unwrap().to_owned();
-    // A name that leads here, under which the browser would run the script of another site.
+    // With DNS rebinding, another site reaches this port under its own host name.
     for (host, expected) in [
         ("attacker.example".to_owned(), 403),
         (format!("attacker.example:{port}"), 403),
         (own, 200),
         ("localhost:9999".to_owned(), 200),
     ] {
-        let (status, answer) = ask(
+        let (status, answer) = http_request(
             &served,
             &format!("GET /state HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n"),
         );
         assert_eq!(status, expected, "{host}: {answer}");
         assert!(!answer.to_lowercase().contains("access-control-allow"), "{answer}");
     }
-    // What browsers say of a page on another port of this machine, and of another site.
-    for (asks, expected) in [("same-site", 403), ("cross-site", 403), ("same-origin", 200)] {
+    // Browsers send `same-site` for another port of this host, and `cross-site` for another host.
+    for (fetch_site, expected) in [("same-site", 403), ("cross-site", 403), ("same-origin", 200)] {
         let request = "GET /state HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nsec-fetch-site: ";
-        assert_eq!(ask(&served, &format!("{request}{asks}\r\n\r\n")).0, expected, "{asks}");
+        assert_eq!(
+            http_request(&served, &format!("{request}{fetch_site}\r\n\r\n")).0,
+            expected,
+            "{fetch_site}"
+        );
     }
-    // What a form of another site can send without asking.
+    // A cross-site form can send these content types without a CORS preflight.
     for kind in ["text/plain", "application/x-www-form-urlencoded"] {
         let (status, _) = post(
             &served,
@@ -338,7 +348,7 @@ fn other_sites_can_neither_read_nor_change_anything() {
         );
         assert_eq!(status, 415, "{kind}");
     }
-    let (_, page) = ask(
+    let (_, page) = http_request(
         &served,
         "GET / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
     );
@@ -350,7 +360,7 @@ fn other_sites_can_neither_read_nor_change_anything() {
 
 fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, String) {
     let length = body.len();
-    ask(
+    http_request(
         served,
         &format!(
             "POST {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}"
@@ -358,8 +368,8 @@ fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, String)
     )
 }
 
-/// The status, and the whole answer.
-fn ask(served: &Served, request: &str) -> (u16, String) {
+/// Returns the status and the whole response.
+fn http_request(served: &Served, request: &str) -> (u16, String) {
     let address = served.url.strip_prefix("http://").unwrap();
     let mut connection = TcpStream::connect(address).unwrap();
     connection.write_all(request.as_bytes()).unwrap();

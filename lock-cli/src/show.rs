@@ -3,21 +3,17 @@
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lock_runtime::LockError;
+use lock_runtime::admin::{self, CachedResult, LastSuccess};
+use lock_runtime::jobs::{Job, JobState, Queue};
 use serde_json::{Value, json};
 
-use super::holders::{Held, TITLES, explain_tie, say_free};
-use super::output::{Table, age, date, duration, print_line, printable, timestamp};
-use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
-use super::status::{Status, is_standby};
-use super::target::{Candidate, Target};
-use super::{CliError, Outcome};
-use crate::backend::Record;
-use crate::cached_result::CachedResult;
-use crate::encoding::object;
-use crate::error::LockError;
-use crate::jobs::JobState;
-use crate::jobs::{Job, Queue};
-use crate::telemetry::millis;
+use crate::hold_status::{Status, is_standby};
+use crate::holders::{Held, TITLES, explain_tie, say_free};
+use crate::output::{Table, age, date, duration, print_line, printable, timestamp};
+use crate::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
+use crate::server::{Candidate, Server};
+use crate::{CliError, Exit};
 
 /// The maximum number of unfinished jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
@@ -73,10 +69,10 @@ impl DeadLetters {
 /// The parts of a report that could not be read, and their errors.
 type Failures = Vec<(&'static str, LockError)>;
 
-pub(super) async fn run(target: &Target, key: &str, with_value: bool, as_json: bool) -> Result<Outcome, CliError> {
+pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: bool) -> Result<Exit, CliError> {
     let (mut is_found, mut failures) = (false, Failures::new());
-    for candidate in target.candidates(key).await? {
-        let (report, failed) = Report::read(target, candidate).await;
+    for candidate in server.candidates(key).await? {
+        let (report, failed) = Report::read(server, candidate).await;
         if report.candidate.is_used {
             failures.extend(failed);
         }
@@ -110,10 +106,10 @@ pub(super) async fn run(target: &Target, key: &str, with_value: bool, as_json: b
         eprintln!("distributed-lock: could not read the {part}: {error}");
     }
     if is_found {
-        return Ok(Outcome::Done);
+        return Ok(Exit::Success);
     }
-    say_free(target, key);
-    Ok(Outcome::Nothing)
+    say_free(server, key);
+    Ok(Exit::NothingDone)
 }
 
 /// Returns the value in `read`, or an empty value if reading failed. The error is added to
@@ -128,20 +124,20 @@ fn or_empty<T: Default>(read: Result<T, LockError>, part: &'static str, failures
 }
 
 impl Report {
-    async fn read(target: &Target, candidate: Candidate) -> (Self, Failures) {
+    async fn read(server: &Server, candidate: Candidate) -> (Self, Failures) {
         let Candidate { locks, key, .. } = &candidate;
         let queue = locks.queue();
         let (held, result, last_success, jobs, dead_letters) = tokio::join!(
-            target.holder(&candidate),
-            locks.cached_result(key.clone()),
-            locks.last_success(key.clone()),
-            queue.unfinished(key.as_str(), JOBS),
+            server.holder(&candidate),
+            admin::cached_result(locks, key.clone()),
+            admin::last_success(locks, key.clone()),
+            admin::unfinished_jobs(&queue, key.as_str(), JOBS),
             DeadLetters::search(&queue, key.as_str()),
         );
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
         let result = or_empty(result, "cached result", &mut failures);
-        let last_success = or_empty(last_success, "last success", &mut failures).and_then(LastSuccess::new);
+        let last_success = or_empty(last_success, "last success", &mut failures);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
         let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
@@ -216,7 +212,7 @@ fn print_holder(held: &Held) -> io::Result<()> {
             humantime::format_duration(holder.hold_at_least().unwrap_or_default())
         ))?,
     }
-    if let Some(tie) = holder.open_tie() {
+    if let Some(tie) = admin::open_tie(holder) {
         let owner = printable(tie.owner());
         let function = printable(tie.function());
         let overdue = duration(tie.overdue);
@@ -299,27 +295,6 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
     }
 }
 
-/// The last successful run of a periodic job. Times are milliseconds since 1970.
-struct LastSuccess {
-    tick_ms: u64,
-    finished_ms: u64,
-    /// `None` for a cron job.
-    period: Option<Duration>,
-    owner: String,
-}
-
-impl LastSuccess {
-    fn new(record: Record) -> Option<Self> {
-        let (period_ms, owner) = record.text.split_once(' ')?;
-        Some(Self {
-            tick_ms: record.number,
-            finished_ms: record.written_ms,
-            period: Some(Duration::from_millis(period_ms.parse().ok()?)).filter(|period| !period.is_zero()),
-            owner: owner.to_owned(),
-        })
-    }
-}
-
 fn print_success(success: &LastSuccess) -> io::Result<()> {
     let period = success.period.map(humantime::format_duration);
     let schedule = period.map_or("on a cron schedule".to_owned(), |period| format!("every {period}"));
@@ -350,8 +325,9 @@ fn success_json(success: &LastSuccess) -> Value {
 /// Returns how many runs of the periodic job were missed since `success`, by the local clock. The
 /// current period does not count, because its run can still succeed.
 fn missed_ticks(success: &LastSuccess) -> Option<u64> {
-    let periods = millis(age(system_time(success.tick_ms))).checked_div(millis(success.period?))?;
-    Some(periods.saturating_sub(1))
+    let since_tick = age(system_time(success.tick_ms)).as_millis();
+    let periods = since_tick.checked_div(success.period?.as_millis())?;
+    u64::try_from(periods.saturating_sub(1)).ok()
 }
 
 fn system_time(unix_ms: u64) -> SystemTime {
@@ -364,6 +340,8 @@ fn system_time(unix_ms: u64) -> SystemTime {
 /// a [`Value`] would round large integers.
 fn with_raw_field(fields: &Value, name: &str, raw: &str) -> String {
     let fields = fields.as_object().into_iter().flatten();
-    let fields = fields.map(|(name, value)| (name.as_str(), value.to_string()));
-    object(fields.chain([(name, raw.to_owned())]))
+    let fields: String = fields
+        .map(|(name, value)| format!("{}:{value},", json!(name)))
+        .collect();
+    format!("{{{fields}{}:{raw}}}", json!(name))
 }

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{Outcome, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, RedisServer, Topology, each_topology, eventually, eventually_blocking, spawn, within};
+use lock_tests::{
+    Fixture, RedisServer, TIMEOUT, Topology, each_topology, eventually, eventually_blocking, spawn, within,
+};
 use serde_json::{Value, json};
 
-use crate::support::{SOON, dead_letter, lead, run, tied_transaction, web_1};
+use crate::support::{dead_letter, lead, run, tied_transaction, web_1};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -37,20 +39,20 @@ async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     guard.release().await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
-    eventually("the first attempt has failed", SOON, async || {
+    eventually("the first attempt has failed", TIMEOUT, async || {
         locks.queue().get(ticket).await.unwrap().unwrap().attempts_made() == 1
     })
     .await;
     drop(stop);
-    within(SOON, "the worker's end", worker).await.unwrap().unwrap();
+    within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
     ticket
 }
 
 /// The only object that `show --json` prints.
 fn shown(url: &str, key: &str) -> Value {
-    let said = run(url, &["show", key, "--json"]);
-    assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
-    serde_json::from_str(&said.output).unwrap()
+    let output = run(url, &["show", key, "--json"]);
+    assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
+    serde_json::from_str(&output.output).unwrap()
 }
 
 /// Seconds from `earlier` to `later`, which are less than two days apart.
@@ -64,14 +66,14 @@ fn seconds_between(earlier: &Value, later: &Value) -> u64 {
     second + u64::from(second_day > first_day) * DAY.as_secs() - first
 }
 
-async fn a_cached_result_is_shown_and_its_value_only_on_request(fixture: &Fixture) {
+async fn check_cached_result(fixture: &Fixture) {
     let (url, locks) = (fixture.url(), fixture.manager());
     charge(locks, 7).await.unwrap();
-    let said = run(url, &["show", "charge:7"]);
-    assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
-    assert_eq!(said.line("Cached"), "Cached result of operators::show::charge:");
-    assert!(said.line("cached at").ends_with("s ago)"), "{said:?}");
-    assert!(said.line("kept until").contains("(23h 5"), "{said:?}");
+    let output = run(url, &["show", "charge:7"]);
+    assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
+    assert_eq!(output.line("Cached"), "Cached result of operators::show::charge:");
+    assert!(output.line("cached at").ends_with("s ago)"), "{output:?}");
+    assert!(output.line("kept until").contains("(23h 5"), "{output:?}");
     let object = shown(url, "charge:7");
     let result = &object["result"];
     assert_eq!(object["status"], "not_held");
@@ -80,15 +82,18 @@ async fn a_cached_result_is_shown_and_its_value_only_on_request(fixture: &Fixtur
         seconds_between(&result["cached_at"], &result["expires_at"]),
         DAY.as_secs()
     );
-    assert!(!format!("{said:?} {object}").contains("receipt"), "{said:?} {object}");
+    assert!(
+        !format!("{output:?} {object}").contains("receipt"),
+        "{output:?} {object}"
+    );
     for arguments in [
         &["show", "charge:7", "--value"][..],
         &["show", "charge:7", "--value", "--json"],
     ] {
-        let said = run(url, arguments);
+        let output = run(url, arguments);
         assert!(
-            said.output.contains(&format!("[\"receipt 7\",{}]", u128::MAX)),
-            "{said:?}"
+            output.output.contains(&format!("[\"receipt 7\",{}]", u128::MAX)),
+            "{output:?}"
         );
     }
     locks.forget("charge:7").await.unwrap();
@@ -99,7 +104,7 @@ async fn a_cached_result_is_shown_and_its_value_only_on_request(fixture: &Fixtur
     assert_eq!(shown(url, "nightly")["result"]["function"], "report");
 }
 
-async fn the_jobs_that_hold_up_a_key_are_shown(fixture: &Fixture) {
+async fn check_unfinished_jobs(fixture: &Fixture) {
     let (url, locks) = (fixture.url(), fixture.manager());
     let dead = dead_letter(locks, 7).await.to_string();
     let first = failing_job(locks, 7).await.to_string();
@@ -108,17 +113,17 @@ async fn the_jobs_that_hold_up_a_key_are_shown(fixture: &Fixture) {
     let other = enqueue(locks, 8).await.to_string();
     guard.release().await.unwrap();
     for arguments in [&["show", "mail:7"][..], &["queue"]] {
-        let said = run(url, arguments);
-        assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
-        let line = said.line(&first);
+        let output = run(url, arguments);
+        assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
+        let line = output.line(&first);
         assert!(line.contains(" delayed for "), "{line}");
         assert!(
             line.ends_with(" 1/5 operators::show::remind mail:7 the mailbox 7 is full"),
             "{line}"
         );
-        assert!(said.line(&second).contains(" 0/5 "), "{said:?}");
-        assert!(said.line(&dead).ends_with("the mail server refuses 7"), "{said:?}");
-        assert_eq!(said.output.contains(&other), arguments == ["queue"], "{said:?}");
+        assert!(output.line(&second).contains(" 0/5 "), "{output:?}");
+        assert!(output.line(&dead).ends_with("the mail server refuses 7"), "{output:?}");
+        assert_eq!(output.output.contains(&other), arguments == ["queue"], "{output:?}");
     }
     let object = shown(url, "mail:7");
     let job = &object["jobs"][0];
@@ -133,18 +138,18 @@ async fn the_jobs_that_hold_up_a_key_are_shown(fixture: &Fixture) {
     assert_eq!(&serde_json::from_str::<Value>(&listed.line(&first)).unwrap(), job);
 }
 
-async fn the_last_success_of_a_periodic_job_is_shown(fixture: &Fixture) {
+async fn check_periodic_job(fixture: &Fixture) {
     // So long that no second tick is due during the test.
     const PERIOD: Duration = Duration::from_secs(100 * 365 * DAY.as_secs());
     let (url, locks) = (fixture.url(), fixture.manager());
     let job = spawn(locks.lock("sweep").every(PERIOD, |_| async { Ok::<_, String>(()) }));
-    eventually_blocking("the success is shown", SOON, || {
+    eventually_blocking("the success is shown", TIMEOUT, || {
         run(url, &["show", "sweep"]).output.contains("Last success")
     });
     job.abort();
-    let said = run(url, &["show", "sweep"]);
-    assert_eq!(said.line("tick"), "for the tick 1970-01-01T00:00:00Z");
-    assert!(said.line("finished at").ends_with("s ago) on one"), "{said:?}");
+    let output = run(url, &["show", "sweep"]);
+    assert_eq!(output.line("tick"), "for the tick 1970-01-01T00:00:00Z");
+    assert!(output.line("finished at").ends_with("s ago) on one"), "{output:?}");
     let success = &shown(url, "sweep")["last_success"];
     assert_eq!(
         json!([success["owner"], success["period_seconds"], success["missed_ticks"]]),
@@ -152,15 +157,15 @@ async fn the_last_success_of_a_periodic_job_is_shown(fixture: &Fixture) {
     );
 }
 
-async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture) {
+async fn check_leader_and_hold_at_least(fixture: &Fixture) {
     let (url, locks) = (fixture.url(), fixture.manager());
     let _leader = locks.lock("projector").name("project").campaign().unwrap();
-    eventually("it leads", SOON, async || {
+    eventually("it leads", TIMEOUT, async || {
         locks.inspect("projector").await.unwrap().is_some()
     })
     .await;
     let standby = lead(fixture.another_manager().lock("projector"));
-    eventually_blocking("the standby is shown", SOON, || {
+    eventually_blocking("the standby is shown", TIMEOUT, || {
         run(url, &["show", "projector"]).output.contains(" is a standby\n")
     });
     let object = shown(url, "projector");
@@ -173,7 +178,7 @@ async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture
         let request = || fixture.another_manager().lock("projector").wait_forever();
         let calls = spawn(try_join_all([request().acquire(), request().acquire()]));
         let until_shown = |text| {
-            eventually_blocking(text, SOON, || run(url, &["show", "projector"]).output.contains(text));
+            eventually_blocking(text, TIMEOUT, || run(url, &["show", "projector"]).output.contains(text));
         };
         until_shown(" is a standby, and waits with 2 more calls\n");
         standby.abort();
@@ -191,18 +196,18 @@ async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture
 #[tokio::test(flavor = "multi_thread")]
 async fn show_explains_a_key_on_every_topology() {
     each_topology(Duration::ZERO, async |fixture| {
-        a_leader_and_hold_at_least_are_told_from_a_plain_lock(&fixture).await;
+        check_leader_and_hold_at_least(&fixture).await;
         if fixture.name() != Topology::Redlock.name() {
-            a_cached_result_is_shown_and_its_value_only_on_request(&fixture).await;
-            the_jobs_that_hold_up_a_key_are_shown(&fixture).await;
-            the_last_success_of_a_periodic_job_is_shown(&fixture).await;
+            check_cached_result(&fixture).await;
+            check_unfinished_jobs(&fixture).await;
+            check_periodic_job(&fixture).await;
         }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_failing_job_is_shown_first_however_many_wait_behind_it() {
+async fn show_lists_failing_job_first_in_long_queue() {
     // More than the Redis script walks in one call.
     const BEHIND: usize = 2_100;
     for fixture in [Fixture::redis().await, Fixture::postgres().await] {
@@ -220,12 +225,12 @@ async fn the_failing_job_is_shown_first_however_many_wait_behind_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_ticks_since_a_periodic_job_has_stopped_are_counted() {
+async fn show_counts_missed_ticks_of_periodic_job() {
     let server = RedisServer::start();
     let request = web_1(&server).await.lock("sweep");
     let job = spawn(request.every(Duration::from_millis(200), |_| async { Ok::<_, String>(()) }));
     let until_shown = |text: &str| {
-        eventually_blocking(text, SOON, || {
+        eventually_blocking(text, TIMEOUT, || {
             run(&server.url(), &["show", "sweep"]).output.contains(text)
         });
     };
@@ -235,7 +240,7 @@ async fn the_ticks_since_a_periodic_job_has_stopped_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_result_of_an_earlier_version_is_shown_without_the_time_of_its_call() {
+async fn show_omits_cache_time_if_record_lacks_ttl() {
     let server = RedisServer::start();
     charge(&web_1(&server).await, 7).await.unwrap();
     let name = server.cli(&["KEYS", "*result*"]);
@@ -250,7 +255,7 @@ async fn a_result_of_an_earlier_version_is_shown_without_the_time_of_its_call() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_says_which_parts_the_user_may_not_read() {
+async fn show_reports_parts_without_read_permission() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     failing_job(&locks, 7).await;
@@ -258,21 +263,21 @@ async fn show_says_which_parts_the_user_may_not_read() {
         "ACL", "SETUSER", "operator", "on", ">secret", "+@all", "-hget", "~*", "&*",
     ]);
     let url = server.url_with("operator:secret@", "");
-    let said = run(&url, &["show", "mail:7"]);
+    let output = run(&url, &["show", "mail:7"]);
     assert!(
-        said.code == 1 && said.errors.contains("could not read the jobs"),
-        "{said:?}"
+        output.code == 1 && output.errors.contains("could not read the jobs"),
+        "{output:?}"
     );
     let _guard = locks.lock("mail:7").acquire().await.unwrap();
-    let said = run(&url, &["show", "mail:7"]);
-    assert!(said.code == 0 && said.output.contains("web-1"), "{said:?}");
-    assert!(said.errors.contains("could not read the jobs"), "{said:?}");
+    let output = run(&url, &["show", "mail:7"]);
+    assert!(output.code == 0 && output.output.contains("web-1"), "{output:?}");
+    assert!(output.errors.contains("could not read the jobs"), "{output:?}");
     server.cli(&["ACL", "SETUSER", "operator", "-pttl"]);
     assert_eq!(run(&url, &["show", "nightly"]).code, 3, "it may have a result");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_and_release_name_the_transaction_that_keeps_a_lock_held() {
+async fn show_and_release_name_open_tied_transaction() {
     let fixture = Fixture::postgres().await;
     let (url, locks) = (fixture.url(), fixture.manager());
     let guard = locks.lock("a").ttl(DAY).acquire().await.unwrap();
@@ -281,15 +286,15 @@ async fn show_and_release_name_the_transaction_that_keeps_a_lock_held() {
     let named = format!("an open tied transaction (pid {pid})");
     // The first release ends the lease, and the second one finds it ended.
     for _ in 0..2 {
-        let said = run(url, &["release", "a", "--yes"]);
+        let output = run(url, &["release", "a", "--yes"]);
         assert!(
-            said.code == 1 && said.line("is still held").contains(&named),
-            "{said:?}"
+            output.code == 1 && output.line("is still held").contains(&named),
+            "{output:?}"
         );
     }
-    let said = run(url, &["show", "a"]);
-    assert!(said.output.contains(&named), "{said:?}");
-    assert!(said.line("(open tie)").contains("until commit"), "{said:?}");
+    let output = run(url, &["show", "a"]);
+    assert!(output.output.contains(&named), "{output:?}");
+    assert!(output.line("(open tie)").contains("until commit"), "{output:?}");
     assert!(run(url, &["list"]).output.contains("(open tie)"));
     let object = shown(url, "a");
     assert_eq!(
@@ -301,7 +306,7 @@ async fn show_and_release_name_the_transaction_that_keeps_a_lock_held() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_dead_letter_is_found_or_the_limit_of_the_search_is_stated() {
+async fn show_finds_old_dead_letter_or_reports_search_limit() {
     let fixture = Fixture::postgres().await;
     let (url, locks) = (fixture.url(), fixture.manager());
     let old = dead_letter(locks, 7).await.to_string();
@@ -317,6 +322,6 @@ async fn an_old_dead_letter_is_found_or_the_limit_of_the_search_is_stated() {
     assert_eq!(run(url, &["show", "mail:8"]).line("more"), "and 981 more");
     assert_eq!(run(url, &["queue"]).line("more"), "and 902 more");
     add_copies(9_000);
-    let said = run(url, &["show", "mail:7"]);
-    assert!(said.errors.contains("only the latest 10000"), "{said:?}");
+    let output = run(url, &["show", "mail:7"]);
+    assert!(output.errors.contains("only the latest 10000"), "{output:?}");
 }

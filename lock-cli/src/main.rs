@@ -1,29 +1,30 @@
 //! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when,
 //! and who waits.
 
+#![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
+
 mod confirm;
+mod hold_status;
 mod holders;
 mod output;
 mod queue;
+mod redacted_url;
 mod release;
 mod serve;
-mod server_name;
+mod server;
 mod show;
-mod status;
-mod target;
 mod watch;
 
-use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use lock_runtime::LockError;
+use lock_runtime::jobs::Ticket;
+use lock_runtime::postgres::SCHEMA;
 
-use self::target::TargetArgs;
-use crate::backend::postgres::schema::SCHEMA;
-use crate::error::LockError;
-use crate::jobs::Ticket;
+use crate::server::ServerArgs;
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -40,7 +41,7 @@ LOCK_URL.";
 #[command(name = "distributed-lock", version, after_help = AFTER_HELP)]
 struct Args {
     #[command(flatten)]
-    target: TargetArgs,
+    server: ServerArgs,
     /// Print one JSON object per line, for scripts
     #[arg(long, global = true)]
     json: bool,
@@ -91,7 +92,7 @@ enum Command {
         #[command(subcommand)]
         change: Option<QueueChange>,
     },
-    /// Print the SQL that creates or upgrades the schema in PostgreSQL, for a migration
+    /// Print the SQL that creates the schema in PostgreSQL, for a migration
     Schema,
     /// Serve a web page with the locks and jobs on 127.0.0.1
     Serve {
@@ -132,11 +133,11 @@ enum QueueChange {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Done,
+enum Exit {
+    Success,
     /// The command found nothing to act on, the operator declined, or the lock is still held after
     /// `release`. The exit code is 1.
-    Nothing,
+    NothingDone,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -149,36 +150,34 @@ enum CliError {
     Io(#[from] io::Error),
 }
 
-/// Runs the CLI. The first argument is the executable's name.
-#[must_use]
-pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let args = Args::parse_from(arguments);
+fn main() -> ExitCode {
+    let args = Args::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error.into()),
     };
     match runtime.block_on(run(args)) {
-        Ok(Outcome::Done) => ExitCode::SUCCESS,
-        Ok(Outcome::Nothing) => ExitCode::from(1),
+        Ok(Exit::Success) => ExitCode::SUCCESS,
+        Ok(Exit::NothingDone) => ExitCode::from(1),
         Err(error) => failed(&error),
     }
 }
 
-async fn run(args: Args) -> Result<Outcome, CliError> {
-    let target = args.target.connect();
+async fn run(args: Args) -> Result<Exit, CliError> {
+    let server = args.server.connect();
     match args.command {
-        Command::List { prefix, older_than } => holders::list(&target.await?, &prefix, older_than, args.json).await,
-        Command::Show { key, value } => show::run(&target.await?, &key, value, args.json).await,
-        Command::Watch { prefix } => watch::run(&target.await?, &prefix, args.json).await,
-        Command::Release { key, yes } => release::run(&target.await?, &key, yes, args.json).await,
-        Command::Forget { key } => holders::forget(&target.await?, &key, args.json).await,
-        Command::Queue { change: None } => queue::show(&target.await?, args.json).await,
-        Command::Queue { change: Some(change) } => queue::change(&target.await?, change, args.json).await,
+        Command::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, args.json).await,
+        Command::Show { key, value } => show::run(&server.await?, &key, value, args.json).await,
+        Command::Watch { prefix } => watch::run(&server.await?, &prefix, args.json).await,
+        Command::Release { key, yes } => release::run(&server.await?, &key, yes, args.json).await,
+        Command::Forget { key } => holders::forget(&server.await?, &key, args.json).await,
+        Command::Queue { change: None } => queue::show(&server.await?, args.json).await,
+        Command::Queue { change: Some(change) } => queue::change(&server.await?, change, args.json).await,
         Command::Schema => {
             io::stdout().write_all(SCHEMA.as_bytes())?;
-            Ok(Outcome::Done)
+            Ok(Exit::Success)
         }
-        Command::Serve { port, allow_changes } => serve::run(target.await?, port, allow_changes).await,
+        Command::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes).await,
     }
 }
 

@@ -1,14 +1,15 @@
 //! The metrics, as the Prometheus exporter shows them. Each test uses its own lock names.
 
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails, and says why")]
+
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::sqlite_store::SqliteStore;
-use lock_tests::{RedisServer, eventually, spawn, within};
+use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
-const SOON: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(30);
 
 static RECORDER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
@@ -32,7 +33,7 @@ fn value(name: &str, labels: &str) -> f64 {
 }
 
 async fn until(name: &str, labels: &str, expected: f64) {
-    eventually(&format!("{name}{{{labels}}} is {expected}"), SOON, async || {
+    eventually(&format!("{name}{{{labels}}} is {expected}"), TIMEOUT, async || {
         (value(name, labels) - expected).abs() < f64::EPSILON
     })
     .await;
@@ -50,7 +51,7 @@ async fn until_held(lock: &str, outcome: &str, count: f64) {
 }
 
 #[tokio::test]
-async fn each_outcome_of_an_acquire_is_counted_under_the_template() {
+async fn acquire_outcomes_are_labelled_with_key_template() {
     #[distributed_lock(key = "fail:<id>", manager = locks)]
     async fn fails(locks: &LockManager, id: u32) -> Result<(), LockError> {
         Ok(())
@@ -83,7 +84,7 @@ async fn each_outcome_of_an_acquire_is_counted_under_the_template() {
 }
 
 #[tokio::test]
-async fn calls_that_return_an_earlier_result_are_counted() {
+async fn cached_results_count_as_outcome_cached() {
     #[distributed_lock(key = "nightly:<date>", once = "1 day", manager = locks)]
     async fn nightly(locks: &LockManager, date: u32) -> Result<u32, LockError> {
         Ok(date)
@@ -97,7 +98,7 @@ async fn calls_that_return_an_earlier_result_are_counted() {
 }
 
 #[tokio::test]
-async fn waiting_calls_are_pending_until_they_have_the_lock_or_give_up() {
+async fn pending_gauge_counts_waiting_calls() {
     let locks = locks();
     let guard = locks.lock("a").name("holder").acquire().await.unwrap();
     let wait = || spawn(locks.lock("a").name("waits").wait(TTL).acquire());
@@ -107,13 +108,13 @@ async fn waiting_calls_are_pending_until_they_have_the_lock_or_give_up() {
     until("acquire_pending", "lock=\"waits\"", 1.0).await;
     until_acquired("waits", "cancelled", 1.0).await;
     drop(guard);
-    drop(within(SOON, "the lock", two).await.unwrap().unwrap());
+    drop(within(TIMEOUT, "the lock", two).await.unwrap().unwrap());
     until("acquire_pending", "lock=\"waits\"", 0.0).await;
     until_acquired("waits", "acquired", 1.0).await;
 }
 
 #[tokio::test]
-async fn calls_on_a_lock_store_are_counted() {
+async fn calls_on_custom_store_are_counted() {
     LazyLock::force(&RECORDER);
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteStore::open(folder.path().join("locks.db")).unwrap();
@@ -128,7 +129,7 @@ async fn calls_on_a_lock_store_are_counted() {
 }
 
 #[tokio::test]
-async fn each_end_of_a_hold_is_counted() {
+async fn hold_outcomes_are_counted() {
     let locks = locks();
     let run = |name| locks.lock(name).name(name).ttl(TTL);
     run("returns").run(async {}).await.unwrap();
@@ -157,7 +158,7 @@ async fn each_end_of_a_hold_is_counted() {
 }
 
 #[tokio::test]
-async fn the_margin_of_a_renewal_is_what_was_left_of_the_lease() {
+async fn renewal_margin_is_remaining_lease_time() {
     let locks = locks();
     let ttl = Duration::from_secs(9);
     let renewed = locks
@@ -167,7 +168,7 @@ async fn the_margin_of_a_renewal_is_what_was_left_of_the_lease() {
         .renew_every(Duration::from_millis(50));
     let _guard = renewed.acquire().await.unwrap();
     let labels = "lock=\"renewed\"";
-    eventually("three renewals", SOON, async || {
+    eventually("three renewals", TIMEOUT, async || {
         value("renewal_margin_seconds_count", labels) >= 3.0
     })
     .await;
@@ -176,7 +177,7 @@ async fn the_margin_of_a_renewal_is_what_was_left_of_the_lease() {
 }
 
 #[tokio::test]
-async fn a_worker_measures_its_queue() {
+async fn worker_reports_job_counts_by_state() {
     #[distributed_lock(key = "stored:<id>", on_conflict = "queue")]
     async fn stored(id: u32) -> Result<(), LockError> {
         Ok(())
@@ -199,6 +200,6 @@ async fn a_worker_measures_its_queue() {
             .contains("distributed_lock_queue_oldest_due_age_seconds")
     );
     drop(stop);
-    within(SOON, "the worker's end", worker).await.unwrap().unwrap();
+    within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
     assert!(value("queue_jobs", "state=\"dead\"").is_nan(), "nobody counts any more");
 }

@@ -23,22 +23,22 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use lock_runtime::Key;
+use lock_runtime::LockManager;
+use lock_runtime::jobs::JobState;
+use lock_runtime::jobs::Ticket;
+use lock_runtime::{LockError, admin};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use super::holders::Held;
-use super::output::print_line;
-use super::queue::{counts_json, dead_letter_json, is_empty};
-use super::target::Target;
-use super::watch::oldest;
-use super::{CliError, Outcome};
-use crate::error::LockError;
-use crate::jobs::JobState;
-use crate::jobs::Ticket;
-use crate::key::Key;
-use crate::manager::LockManager;
+use crate::holders::Held;
+use crate::output::print_line;
+use crate::queue::{counts_json, dead_letter_json, is_empty};
+use crate::server::Server;
+use crate::watch::oldest;
+use crate::{CliError, Exit};
 
 const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
@@ -51,7 +51,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Site {
-    target: Target,
+    server: Server,
     allow_changes: bool,
     /// Turns each holder's owner token into an id, so that the page can refer to a holder without
     /// seeing its token.
@@ -74,7 +74,7 @@ struct PageState {
 
 type Refusal = (StatusCode, String);
 
-pub(super) async fn run(target: Target, port: u16, allow_changes: bool) -> Result<Outcome, CliError> {
+pub(crate) async fn run(server: Server, port: u16, allow_changes: bool) -> Result<Exit, CliError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
         CliError::Usage(format!(
@@ -83,7 +83,7 @@ pub(super) async fn run(target: Target, port: u16, allow_changes: bool) -> Resul
     })?;
     print_line(format!("http://{}", listener.local_addr()?))?;
     let site = Arc::new(Site {
-        target,
+        server,
         allow_changes,
         hasher: RandomState::new(),
         changes: AtomicU64::new(0),
@@ -98,7 +98,7 @@ pub(super) async fn run(target: Target, port: u16, allow_changes: bool) -> Resul
         .layer(middleware::from_fn(protect))
         .with_state(site);
     axum::serve(listener, router).await?;
-    Ok(Outcome::Done)
+    Ok(Exit::Success)
 }
 
 /// Rejects requests for any host but `localhost` or `127.0.0.1`, and cross-site requests. Adds
@@ -164,21 +164,21 @@ impl Site {
     }
 
     async fn read(&self) -> Result<Value, CliError> {
-        let (locks, count) = oldest(&self.target, "", MOST_LOCKS).await?;
+        let (locks, count) = oldest(&self.server, "", MOST_LOCKS).await?;
         let (mut queues, mut dead_letters) = (Vec::new(), Vec::new());
-        for name in &self.target.namespaces().await? {
-            let queue = self.target.in_namespace(name)?.queue();
+        for name in &self.server.namespaces().await? {
+            let queue = self.server.in_namespace(name)?.queue();
             match queue.counts().await {
                 Ok(counts) if !is_empty(&counts) => queues.push(counts_json(name, &counts)),
                 Ok(_) | Err(LockError::Unsupported { .. }) => continue,
                 Err(error) => return Err(error.into()),
             }
             let letters = queue.list(JobState::Dead, 0, MOST_DEAD_LETTERS).await?;
-            dead_letters.extend(letters.iter().map(|call| dead_letter_json(name, call)));
+            dead_letters.extend(letters.iter().map(|job| dead_letter_json(name, job)));
         }
         Ok(json!({
-            "server": self.target.server,
-            "namespace": self.target.named,
+            "server": self.server.url,
+            "namespace": self.server.named,
             "allow_changes": self.allow_changes,
             "lock_count": count,
             "locks": locks.iter().map(|held| self.shown(held)).collect::<Vec<_>>(),
@@ -201,7 +201,7 @@ impl Site {
             let refused = "this page is read-only; restart `serve` with `--allow-changes`\n";
             return Err((StatusCode::FORBIDDEN, refused.to_owned()));
         }
-        self.target.in_namespace(namespace).map_err(failed)
+        self.server.in_namespace(namespace).map_err(failed)
     }
 
     fn changed(&self, is_changed: bool) -> Response {
@@ -229,9 +229,8 @@ async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Res
         return Ok(site.changed(false));
     };
     let held = Held::new(namespace, holder);
-    let only = Some(held.holder.token().to_owned());
     let is_shown = site.shown(&held)["id"] == shown["id"];
-    let released = is_shown && locks.force_release_from(key, only).await.map_err(failed)?;
+    let released = is_shown && admin::force_release(&locks, &held.holder).await.map_err(failed)?;
     Ok(site.changed(released))
 }
 
@@ -243,7 +242,7 @@ async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Resul
     };
     let retried = queue.retry(ticket).await.map_err(failed)?;
     if retried {
-        queue.announce("1 retried").await.map_err(failed)?;
+        admin::announce(&queue, "1 retried").await.map_err(failed)?;
     }
     Ok(site.changed(retried))
 }

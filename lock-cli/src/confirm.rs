@@ -2,11 +2,11 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use super::CliError;
+use crate::CliError;
 
 /// Fails if stdin is not a terminal, because the operator then cannot confirm. `action` completes
 /// the hint "pass `--yes` to …".
-pub(super) fn require_terminal(action: &str) -> Result<(), CliError> {
+pub(crate) fn require_terminal(action: &str) -> Result<(), CliError> {
     if io::stdin().is_terminal() {
         return Ok(());
     }
@@ -16,7 +16,7 @@ pub(super) fn require_terminal(action: &str) -> Result<(), CliError> {
 }
 
 /// Returns true if the operator answers `question` with yes.
-pub(super) fn ask(question: &str) -> io::Result<bool> {
+pub(crate) fn ask(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
     io::stderr().flush()?;
     let mut answer = String::new();

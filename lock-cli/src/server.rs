@@ -6,14 +6,11 @@ use std::{env, fmt};
 
 use clap::Args;
 use futures_util::stream::TryStreamExt;
+use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search};
+use lock_runtime::{Key, LockError, LockManager};
 
-use super::holders::Held;
-use super::{CliError, server_name};
-use crate::backend::{AllNamespaces, BackendError, Search};
-use crate::context::host;
-use crate::error::LockError;
-use crate::key::{Key, RESERVED_PREFIX};
-use crate::manager::LockManager;
+use crate::holders::Held;
+use crate::{CliError, redacted_url};
 
 const DEFAULT_NAMESPACE: &str = "lock:";
 /// The CLI scans this many keys to discover namespaces before it shows the first locks. Most
@@ -22,7 +19,7 @@ const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
 
 #[derive(Debug, Clone, Args)]
-pub(super) struct TargetArgs {
+pub(crate) struct ServerArgs {
     /// The server URL that your services use, such as redis://127.0.0.1:6379
     #[arg(long, global = true)]
     url: Option<String>,
@@ -33,19 +30,19 @@ pub(super) struct TargetArgs {
 
 /// The server that a command works on, and the namespace if the operator specified one.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(crate) struct Server {
     /// The server's URL, without credentials.
-    pub(super) server: String,
+    pub(crate) url: String,
     /// The namespace that the operator specified. `None` means all namespaces.
-    pub(super) named: Option<String>,
+    pub(crate) named: Option<String>,
     /// The manager for the specified namespace, or for the default one.
     first: LockManager,
 }
 
-impl TargetArgs {
+impl ServerArgs {
     /// Connects to the server given by the arguments or the environment. Empty variables count as
     /// unset.
-    pub(super) async fn connect(self) -> Result<Target, CliError> {
+    pub(crate) async fn connect(self) -> Result<Server, CliError> {
         let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
             let missing = "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL";
@@ -57,20 +54,18 @@ impl TargetArgs {
             return Err(CliError::Usage(hidden.to_owned()));
         }
         let named = self.namespace.or_else(|| variable("LOCK_NAMESPACE"));
-        let manager = LockManager::builder()
+        let builder = LockManager::builder()
             .url(&url)
-            .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            // After a force-release, the former holder logs this label to identify the operator.
-            .owner(format!("{}@{}", user(), host()));
-        let first = manager.operator().connect().await?;
-        let server = server_name::of(&url, variable);
-        let target = Target { server, named, first };
-        target.check_namespace().await?;
-        Ok(target)
+            .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE));
+        let first = admin::connect(builder, &user()).await?;
+        let url = redacted_url::of(&url, variable);
+        let server = Server { url, named, first };
+        server.check_namespace().await?;
+        Ok(server)
     }
 }
 
-impl Target {
+impl Server {
     /// Catches a namespace that was typed incompletely, such as `shop` for `shop:`. Fails if the
     /// given namespace does not exist but is a prefix of an existing one.
     ///
@@ -93,27 +88,25 @@ impl Target {
     async fn find_namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         let mut names = self.all()?.search(Search::Namespaces);
         let mut found = BTreeSet::new();
-        while let Some(page) = names.try_next().await.map_err(failed)? {
+        while let Some(page) = names.try_next().await? {
             found.extend(page.namespaces);
         }
         Ok(found)
     }
 
-    fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
-        let all = self.first.0.context.capabilities.admin(None)?.all_namespaces();
-        all.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process; pass the URL of a Redis or PostgreSQL server".to_owned()))
+    fn all(&self) -> Result<Namespaces, CliError> {
+        Namespaces::of(&self.first)?.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process; pass the URL of a Redis or PostgreSQL server".to_owned()))
     }
 
-    pub(super) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
+    pub(crate) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         match &self.named {
             Some(named) => Ok(BTreeSet::from([named.clone()])),
             None => self.find_namespaces().await,
         }
     }
 
-    pub(super) fn in_namespace(&self, name: &str) -> Result<LockManager, CliError> {
-        let locks = self.first.in_namespace(name)?;
-        Ok(locks.unwrap_or_else(|| self.first.clone()))
+    pub(crate) fn in_namespace(&self, name: &str) -> Result<LockManager, CliError> {
+        Ok(self.all()?.manager(name)?)
     }
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
@@ -121,7 +114,7 @@ impl Target {
     /// A nested namespace can be misreported, because locks are assigned to the namespaces found in
     /// the first `FIRST_KEYS` keys where possible. If `a:` is found there and `a:b:` only later,
     /// the locks of `a:b:` are reported under `a:`.
-    pub(super) async fn visit_held(
+    pub(crate) async fn visit_held(
         &self,
         prefix: &str,
         mut visit: impl FnMut(Held) -> Result<(), CliError>,
@@ -138,7 +131,7 @@ impl Target {
         }
         let all = self.all()?;
         let mut locks = AllLocks {
-            all: &*all,
+            all: &all,
             prefix,
             visit,
             failures: BTreeMap::new(),
@@ -149,7 +142,7 @@ impl Target {
         // the scan has read `FIRST_KEYS` keys, and does not change after that. The locks of
         // namespaces that are found later are visited by the second scan below.
         let mut early: Option<BTreeSet<String>> = None;
-        while let Some(page) = names.try_next().await.map_err(failed)? {
+        while let Some(page) = names.try_next().await? {
             found.extend(page.namespaces);
             waiting.extend(page.names);
             if early.is_some() || waiting.len() >= FIRST_KEYS {
@@ -161,7 +154,7 @@ impl Target {
         locks.visit(waiting, &early).await?;
         if !found.is_subset(&early) {
             let mut names = all.search(Search::Everything);
-            while let Some(mut page) = names.try_next().await.map_err(failed)? {
+            while let Some(mut page) = names.try_next().await? {
                 page.names.retain(|name| namespace_of(name, &early).is_none());
                 locks.visit(page.names, &found).await?;
             }
@@ -175,7 +168,7 @@ impl Target {
 
     /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
     /// prefix, as it does in Redis.
-    pub(super) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
+    pub(crate) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
         let (mut found, mut failure) = (Vec::new(), None);
         for candidate in self.candidates(key).await? {
             match self.holder(&candidate).await {
@@ -192,7 +185,7 @@ impl Target {
 
     /// Returns every lock that `key` could refer to: `key` within each namespace, and `key` as a
     /// full name if it already starts with a namespace.
-    pub(super) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
+    pub(crate) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
         let used = self.namespaces().await?;
         let namespaces = match self.named {
             Some(_) => used.clone(),
@@ -214,7 +207,7 @@ impl Target {
         Ok(candidates)
     }
 
-    pub(super) async fn holder(&self, candidate: &Candidate) -> Result<Option<Held>, LockError> {
+    pub(crate) async fn holder(&self, candidate: &Candidate) -> Result<Option<Held>, LockError> {
         let holder = candidate.locks.inspect(&candidate.key).await?;
         let held = holder.map(|holder| Held::new(&candidate.namespace, holder));
         Ok(held.filter(|held| held.is_lock(self.named.is_some())))
@@ -222,17 +215,17 @@ impl Target {
 }
 
 /// A namespace and key that the key on the command line could refer to.
-pub(super) struct Candidate {
-    pub(super) locks: LockManager,
-    pub(super) namespace: String,
-    pub(super) key: Key,
+pub(crate) struct Candidate {
+    pub(crate) locks: LockManager,
+    pub(crate) namespace: String,
+    pub(crate) key: Key,
     /// False if this is the default namespace and the scan did not find it. Errors are then
     /// ignored, because the database user may lack access to it.
-    pub(super) is_used: bool,
+    pub(crate) is_used: bool,
 }
 
 struct AllLocks<'a, V> {
-    all: &'a dyn AllNamespaces,
+    all: &'a Namespaces,
     prefix: &'a str,
     visit: V,
     /// The first error of each namespace. The other namespaces are still visited.
@@ -256,12 +249,12 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
                 if self.failures.contains_key(namespace) {
                     break;
                 }
-                match self.all.read(namespace, names).await {
+                match self.all.holders(namespace, names).await {
                     Ok(held) => {
-                        let held = held.into_iter().map(|held| Held::read(namespace, held));
+                        let held = held.into_iter().map(|held| Held::new(namespace, held));
                         held.filter(|held| held.is_lock(false)).try_for_each(&mut self.visit)?;
                     }
-                    Err(failure) => drop(self.failures.insert(namespace.to_owned(), failed(failure))),
+                    Err(failure) => drop(self.failures.insert(namespace.to_owned(), failure)),
                 }
             }
         }
@@ -284,18 +277,14 @@ fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a 
 }
 
 /// Describes the server and namespace for use in a message, without credentials.
-impl fmt::Display for Target {
+impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "on {}", self.server)?;
+        write!(f, "on {}", self.url)?;
         match &self.named {
             Some(namespace) => write!(f, " in the namespace {namespace:?}"),
             None => Ok(()),
         }
     }
-}
-
-fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
-    LockError::backend(None, reason, source)
 }
 
 /// Returns the operator's user name. Falls back to `id -un`, because containers often lack `$USER`.

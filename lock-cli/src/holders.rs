@@ -3,19 +3,19 @@
 use std::io;
 use std::time::Duration;
 
+use lock_runtime::Holder;
+use lock_runtime::admin::{self, OpenTie, RESERVED_PREFIX};
 use serde_json::{Value, json};
 
-use super::output::{Table, age, duration, print_line, printable, report, timestamp};
-use super::status::{Status, is_standby};
-use super::target::Target;
-use super::{CliError, Outcome};
-use crate::holder::{HeldLock, Holder, OpenTie};
-use crate::key::{Key, RESERVED_PREFIX};
+use crate::hold_status::{Status, is_standby};
+use crate::output::{Table, age, duration, print_line, printable, report, timestamp};
+use crate::server::Server;
+use crate::{CliError, Exit};
 
 /// Locks are sorted and printed in batches of this size, so that output starts before all of them
 /// are read.
 const LOCKS_PER_PART: usize = 1_000;
-pub(super) const TITLES: [&str; 7] = [
+pub(crate) const TITLES: [&str; 7] = [
     "NAMESPACE",
     "KEY",
     "HELD FOR",
@@ -26,23 +26,17 @@ pub(super) const TITLES: [&str; 7] = [
 ];
 
 #[derive(Debug, Clone)]
-pub(super) struct Held {
-    pub(super) namespace: String,
-    pub(super) holder: Holder,
+pub(crate) struct Held {
+    pub(crate) namespace: String,
+    pub(crate) holder: Holder,
 }
 
 impl Held {
-    pub(super) fn new(namespace: &str, holder: Holder) -> Self {
+    pub(crate) fn new(namespace: &str, holder: Holder) -> Self {
         Self {
             namespace: namespace.to_owned(),
             holder,
         }
-    }
-
-    pub(super) fn read(namespace: &str, held: HeldLock) -> Self {
-        let mut key = Key::from(held.name.strip_prefix(namespace).unwrap_or(&held.name));
-        key.set_namespace(namespace);
-        Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
     /// Guesses whether this entry is a lock or unrelated data. `is_named` is true if the operator
@@ -53,18 +47,18 @@ impl Held {
     ///
     /// - the namespace is empty (it matches every key) and the operator did not choose it, or
     /// - the key contains `distributed-lock:`, the prefix of this library's internal data.
-    pub(super) fn is_lock(&self, is_named: bool) -> bool {
+    pub(crate) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
         !may_be_text || self.holder.since().is_some()
     }
 
     /// Returns how long the lock has been held. `None` if another client library holds it.
-    pub(super) fn duration(&self) -> Option<Duration> {
+    pub(crate) fn duration(&self) -> Option<Duration> {
         self.holder.since().map(age)
     }
 
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let holder = &self.holder;
         let waiting = holder.waiting().iter().map(|process| {
             json!({
@@ -74,7 +68,7 @@ impl Held {
                 "standby": is_standby(holder, process),
             })
         });
-        let open_tie = holder.open_tie().map(|tie| {
+        let open_tie = admin::open_tie(holder).map(|tie| {
             json!({
                 "pid": tie.pid,
                 "owner": tie.owner(),
@@ -99,7 +93,7 @@ impl Held {
         })
     }
 
-    pub(super) fn row(&self) -> [String; 7] {
+    pub(crate) fn row(&self) -> [String; 7] {
         let holder = &self.holder;
         let status = match Status::of(holder) {
             Status::Held => "",
@@ -110,7 +104,7 @@ impl Held {
         };
         let remaining = match remaining(holder) {
             None => "forever".to_owned(),
-            Some(time) if time.as_secs() == 0 && holder.open_tie().is_some() => "until commit".to_owned(),
+            Some(time) if time.as_secs() == 0 && admin::open_tie(holder).is_some() => "until commit".to_owned(),
             Some(time) => duration(time),
         };
         [
@@ -130,7 +124,7 @@ fn remaining(holder: &Holder) -> Option<Duration> {
 }
 
 /// Formats the oldest holder's label and the number of other holders.
-pub(super) fn owner_and_others(holder: &Holder) -> String {
+pub(crate) fn owner_and_others(holder: &Holder) -> String {
     let owner = match holder.owner() {
         "" => "(another client)".to_owned(),
         owner => printable(owner),
@@ -142,7 +136,7 @@ pub(super) fn owner_and_others(holder: &Holder) -> String {
 }
 
 /// Explains that `tie` keeps a lock held, and how an operator can end it.
-pub(super) fn explain_tie(tie: &OpenTie) -> String {
+pub(crate) fn explain_tie(tie: &OpenTie) -> String {
     let remedy = tie.pid.map_or_else(String::new, |pid| {
         format!("; `SELECT pg_terminate_backend({pid})` rolls it back")
     });
@@ -153,7 +147,7 @@ pub(super) fn explain_tie(tie: &OpenTie) -> String {
 }
 
 /// Sorts the locks, longest-held first.
-pub(super) fn sort(held: &mut [Held]) {
+pub(crate) fn sort(held: &mut [Held]) {
     // Entries without an acquisition time go last, because they may not be locks at all.
     held.sort_by_key(|held| {
         let since = held.holder.since();
@@ -170,15 +164,15 @@ fn print_sorted(held: &mut [Held], table: &mut Table<7>, as_json: bool) -> io::R
     }
 }
 
-pub(super) async fn list(
-    target: &Target,
+pub(crate) async fn list(
+    server: &Server,
     prefix: &str,
     older_than: Option<Duration>,
     as_json: bool,
-) -> Result<Outcome, CliError> {
+) -> Result<Exit, CliError> {
     let mut table = Table::new(TITLES);
     let (mut part, mut is_empty) = (Vec::new(), true);
-    let listed = target.visit_held(prefix, |held| {
+    let listed = server.visit_held(prefix, |held| {
         if older_than.is_none_or(|limit| held.duration() > Some(limit)) {
             part.push(held);
         }
@@ -193,26 +187,26 @@ pub(super) async fn list(
     if !part.is_empty() {
         print_sorted(&mut part, &mut table, as_json)?;
     } else if is_empty && listed.is_ok() && !as_json {
-        eprintln!("no matching lock is held {target}");
+        eprintln!("no matching lock is held {server}");
     }
-    listed.map(|()| Outcome::Done)
+    listed.map(|()| Exit::Success)
 }
 
-pub(super) async fn forget(target: &Target, key: &str, as_json: bool) -> Result<Outcome, CliError> {
-    let mut outcome = Outcome::Nothing;
-    for namespace in target.namespaces().await? {
-        if target.in_namespace(&namespace)?.forget(key).await? {
-            outcome = Outcome::Done;
+pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<Exit, CliError> {
+    let mut outcome = Exit::NothingDone;
+    for namespace in server.namespaces().await? {
+        if server.in_namespace(&namespace)?.forget(key).await? {
+            outcome = Exit::Success;
             let line = format!("the cached result of {key:?} was deleted; the next call runs the body again");
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
-    if outcome == Outcome::Nothing {
-        eprintln!("no result is cached for {key:?} {target}");
+    if outcome == Exit::NothingDone {
+        eprintln!("no result is cached for {key:?} {server}");
     }
     Ok(outcome)
 }
 
-pub(super) fn say_free(target: &Target, key: &str) {
-    eprintln!("{key:?} is free {target}; `distributed-lock list` shows the keys that are held");
+pub(crate) fn say_free(server: &Server, key: &str) {
+    eprintln!("{key:?} is free {server}; `distributed-lock list` shows the keys that are held");
 }

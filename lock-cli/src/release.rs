@@ -1,15 +1,17 @@
 //! The `release` command: force-releases a lock.
 
-use super::holders::{Held, explain_tie, owner_and_others, say_free};
-use super::output::{duration, report};
-use super::target::Target;
-use super::{CliError, Outcome, confirm};
+use lock_runtime::admin;
 
-pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) -> Result<Outcome, CliError> {
-    let held = match &target.find(key).await?[..] {
+use crate::holders::{Held, explain_tie, owner_and_others, say_free};
+use crate::output::{duration, report};
+use crate::server::Server;
+use crate::{CliError, Exit, confirm};
+
+pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) -> Result<Exit, CliError> {
+    let held = match &server.find(key).await?[..] {
         [] => {
-            say_free(target, key);
-            return Ok(Outcome::Nothing);
+            say_free(server, key);
+            return Ok(Exit::NothingDone);
         }
         [held] => held.clone(),
         several => {
@@ -31,38 +33,37 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, as_json: bool) ->
         )));
     }
     if !yes && !is_wanted(&held)? {
-        return Ok(Outcome::Nothing);
+        return Ok(Exit::NothingDone);
     }
     let key = held.holder.key();
-    let locks = target.in_namespace(&held.namespace)?;
+    let locks = server.in_namespace(&held.namespace)?;
     // Release only the holder that was shown: the lock may have changed hands during the prompt.
-    let only = Some(held.holder.token().to_owned());
-    if !locks.force_release_from(key.clone(), only).await? {
+    if !admin::force_release(&locks, &held.holder).await? {
         eprintln!("the holder has already released {own_key:?}; nothing was done");
-        return Ok(Outcome::Nothing);
+        return Ok(Exit::NothingDone);
     }
     // Inspect the lock again, because an open tied transaction may still hold it. The first
     // `inspect` could not show that: it reports a tie only after the lease has ended.
     if let Some(holder) = locks.inspect(key).await?
-        && let Some(tie) = holder.open_tie()
+        && let Some(tie) = admin::open_tie(&holder)
     {
         let line = format!(
             "{own_key:?} is still held: its lease has ended, but {}",
             explain_tie(tie)
         );
         report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
-        return Ok(Outcome::Nothing);
+        return Ok(Exit::NothingDone);
     }
     let owner = owner_and_others(&held.holder);
     let line = format!("{own_key:?} is released; {owner} may keep writing until its next renewal detects the loss");
     report(as_json, &held.json(), &line)?;
-    Ok(Outcome::Done)
+    Ok(Exit::Success)
 }
 
 fn is_wanted(held: &Held) -> Result<bool, CliError> {
     confirm::require_terminal("release the lock")?;
     let holder = &held.holder;
-    if let Some(tie) = holder.open_tie() {
+    if let Some(tie) = admin::open_tie(holder) {
         eprintln!("{}", explain_tie(tie));
     }
     let owner = owner_and_others(holder);

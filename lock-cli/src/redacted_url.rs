@@ -9,7 +9,7 @@ const ADDRESS_PARAMETERS: [&str; 6] = ["service", "host", "hostaddr", "port", "d
 ///
 /// `variable` looks up an environment variable. Parts that a PostgreSQL URL omits are filled in
 /// from `PGHOST` and similar variables.
-pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
+pub(crate) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
     let Some((scheme, mut rest)) = url.split_once("://") else {
         return "the server".to_owned();
     };
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_the_address_and_no_credentials() {
+    fn url_keeps_address_and_loses_credentials() {
         for (url, name) in [
             ("redis://ann:secret@a:1/2", "redis://a:1/2"),
             ("redis://:sec@ret@a", "redis://a"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_completes_only_a_postgres_url() {
+    fn environment_completes_only_postgres_urls() {
         let name = |url| of(url, |variable| (variable != "PGSERVICE").then(|| variable.to_owned()));
         assert_eq!(name("postgres://?service=shop"), "postgres://?service=shop");
         assert_eq!(

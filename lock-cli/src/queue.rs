@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use lock_runtime::admin;
+use lock_runtime::jobs::{Cancellation, Job, JobState, QueueCounts};
 use serde_json::{Value, json};
 
-use super::output::{Table, age, duration, print_line, printable, report, timestamp};
-use super::target::Target;
-use super::{CliError, Outcome, QueueChange, confirm};
-use crate::backend::job_store::{Cancellation, DeadJobAction, JobCounts, JobState, QueueCounts};
-use crate::jobs::Job;
+use crate::output::{Table, age, duration, print_line, printable, report, timestamp};
+use crate::server::Server;
+use crate::{CliError, Exit, QueueChange, confirm};
 
 /// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
@@ -28,17 +28,17 @@ const COUNT_TITLES: [&str; 7] = [
     "DEAD",
 ];
 
-pub(super) async fn show(target: &Target, as_json: bool) -> Result<Outcome, CliError> {
-    let (mut dead, mut dead_count, mut has_calls) = (Vec::new(), 0, false);
+pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
+    let (mut dead, mut dead_count, mut has_jobs) = (Vec::new(), 0, false);
     let (mut unfinished, mut unfinished_count) = (Vec::new(), 0);
     let mut table = Table::new(COUNT_TITLES);
-    for name in target.namespaces().await? {
-        let queue = target.in_namespace(&name)?.queue();
+    for name in server.namespaces().await? {
+        let queue = server.in_namespace(&name)?.queue();
         let counts = queue.counts().await?;
         if is_empty(&counts) {
             continue;
         }
-        has_calls = true;
+        has_jobs = true;
         if as_json {
             print_line(counts_json(&name, &counts))?;
         } else {
@@ -56,38 +56,38 @@ pub(super) async fn show(target: &Target, as_json: bool) -> Result<Outcome, CliE
         }
         dead_count += counts.dead;
         let letters = queue.list(JobState::Dead, 0, DEAD_LETTERS).await?;
-        dead.extend(letters.into_iter().map(|call| (name.clone(), call)));
+        dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
     }
     // Each state is read with its own request, so a job that changed state meanwhile may appear
     // twice. Remove the duplicates.
     unfinished.sort_by_key(|(_, job)| (job.stored_at(), job.ticket().to_string()));
     unfinished.dedup_by_key(|(_, job)| job.ticket());
-    dead.sort_by_key(|(_, call)| Reverse(call.died_at()));
+    dead.sort_by_key(|(_, job)| Reverse(job.died_at()));
     if as_json {
         for (namespace, job) in &unfinished {
             print_line(job_json(namespace, job))?;
         }
-        for (namespace, call) in &dead {
-            print_line(dead_letter_json(namespace, call))?;
+        for (namespace, job) in &dead {
+            print_line(dead_letter_json(namespace, job))?;
         }
-    } else if has_calls {
+    } else if has_jobs {
         let title = "Unfinished jobs, the oldest first";
         print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count)?;
-        print_dead_letters(dead.iter().map(|(_, call)| call), dead_count)?;
+        print_dead_letters(dead.iter().map(|(_, job)| job), dead_count)?;
     } else {
-        eprintln!("there are no jobs {target}");
+        eprintln!("there are no jobs {server}");
     }
-    Ok(Outcome::Done)
+    Ok(Exit::Success)
 }
 
-pub(super) fn print_jobs<'a>(heading: &str, jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
+pub(crate) fn print_jobs<'a>(heading: &str, jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
     let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
     print_section(heading, titles, jobs.map(job_row).collect(), count)
 }
 
-pub(super) fn print_dead_letters<'a>(calls: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
+pub(crate) fn print_dead_letters<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
     let titles = ["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"];
-    let rows = calls.map(dead_letter_row).collect();
+    let rows = jobs.map(dead_letter_row).collect();
     print_section("Dead letters, the latest first", titles, rows, count)
 }
 
@@ -111,22 +111,22 @@ fn print_section<const N: usize>(
     Ok(())
 }
 
-pub(super) async fn change(target: &Target, change: QueueChange, as_json: bool) -> Result<Outcome, CliError> {
+pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) -> Result<Exit, CliError> {
     let mut count = 0;
     let done = match change {
         QueueChange::Retry { .. } => "retried",
         QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
     };
-    let namespaces = target.namespaces().await?;
+    let namespaces = server.namespaces().await?;
     let mut confirmed = None;
     if let QueueChange::Purge { older_than, yes: false } = change {
-        confirmed = confirm_purge(target, &namespaces, older_than).await?;
+        confirmed = confirm_purge(server, &namespaces, older_than).await?;
         if confirmed.is_none() {
-            return Ok(Outcome::Nothing);
+            return Ok(Exit::NothingDone);
         }
     }
     for name in namespaces {
-        let queue = target.in_namespace(&name)?.queue();
+        let queue = server.in_namespace(&name)?.queue();
         let changed = match &change {
             QueueChange::Retry { ticket, .. } => match ticket {
                 Some(ticket) => u64::from(queue.retry(*ticket).await?),
@@ -139,22 +139,22 @@ pub(super) async fn change(target: &Target, change: QueueChange, as_json: bool) 
                 Cancellation::Cancelled => 1,
                 Cancellation::Running => {
                     eprintln!("the job is running, so it was not cancelled; try again when this attempt has ended");
-                    return Ok(Outcome::Nothing);
+                    return Ok(Exit::NothingDone);
                 }
-                Cancellation::NotFound => 0,
+                _ => 0,
             },
             QueueChange::Purge { older_than, .. } => match confirmed.as_ref().and_then(|times| times.get(&name)) {
-                Some(now) => queue.sweep_dead_at(*now, DeadJobAction::Forget, *older_than).await?,
+                Some(now) => admin::purge_at(&queue, *now, *older_than).await?,
                 None => queue.purge(*older_than).await?,
             },
         };
         if changed > 0 {
-            queue.announce(&format!("{changed} {done}")).await?;
+            admin::announce(&queue, &format!("{changed} {done}")).await?;
         }
         count += changed;
     }
-    report(as_json, &json!({ "calls": count }), &format!("{count} {done}"))?;
-    Ok(if count == 0 { Outcome::Nothing } else { Outcome::Done })
+    report(as_json, &json!({ "jobs": count }), &format!("{count} {done}"))?;
+    Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })
 }
 
 /// Asks whether to delete the dead letters. Returns `None` if the operator declines.
@@ -162,14 +162,14 @@ pub(super) async fn change(target: &Target, change: QueueChange, as_json: bool) 
 /// Otherwise returns, for each namespace, the server time at which its dead letters were counted.
 /// The purge uses that time as "now", so it does not delete jobs that die while the prompt is open.
 async fn confirm_purge(
-    target: &Target,
+    server: &Server,
     namespaces: &BTreeSet<String>,
     older_than: Duration,
 ) -> Result<Option<BTreeMap<String, u64>>, CliError> {
     confirm::require_terminal("delete the dead letters")?;
     let (mut times, mut dead) = (BTreeMap::new(), Vec::new());
     for name in namespaces {
-        let JobCounts { counts, now } = target.in_namespace(name)?.queue().timed_counts().await?;
+        let (counts, now) = admin::counts_and_time(&server.in_namespace(name)?.queue()).await?;
         times.insert(name.clone(), now);
         if counts.dead > 0 {
             dead.push(format!("{} in the namespace {name:?}", counts.dead));
@@ -183,17 +183,17 @@ async fn confirm_purge(
     };
     let question = format!(
         "Dead letters on {}: {}. A deleted one cannot be retried. Delete {which}?",
-        target.server,
+        server.url,
         dead.join(", ")
     );
     Ok((dead.is_empty() || confirm::ask(&question)?).then_some(times))
 }
 
-pub(super) fn is_empty(counts: &QueueCounts) -> bool {
+pub(crate) fn is_empty(counts: &QueueCounts) -> bool {
     counts.due == 0 && counts.delayed == 0 && counts.running == 0 && counts.unsupported == 0 && counts.dead == 0
 }
 
-pub(super) fn counts_json(namespace: &str, counts: &QueueCounts) -> Value {
+pub(crate) fn counts_json(namespace: &str, counts: &QueueCounts) -> Value {
     json!({
         "namespace": namespace,
         "due": counts.due,
@@ -224,10 +224,11 @@ fn state_name(state: JobState) -> &'static str {
         JobState::Running => "running",
         JobState::Unsupported => "unsupported",
         JobState::Dead => "dead",
+        _ => "unknown",
     }
 }
 
-pub(super) fn job_json(namespace: &str, job: &Job) -> Value {
+pub(crate) fn job_json(namespace: &str, job: &Job) -> Value {
     json!({
         "namespace": namespace,
         "ticket": job.ticket().to_string(),
@@ -264,31 +265,31 @@ fn job_row(job: &Job) -> [String; 7] {
     ]
 }
 
-pub(super) fn dead_letter_json(namespace: &str, call: &Job) -> Value {
+pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {
     json!({
         "namespace": namespace,
-        "ticket": call.ticket().to_string(),
-        "state": state_name(call.state()),
-        "dead_seconds": dead_for(call).as_secs(),
-        "function": call.function(),
-        "key": call.key().as_str(),
-        "cause": call.cause().map(|cause| cause.to_string()),
-        "error": call.last_error(),
-        "attempts_made": call.attempts_made(),
+        "ticket": job.ticket().to_string(),
+        "state": state_name(job.state()),
+        "dead_seconds": dead_for(job).as_secs(),
+        "function": job.function(),
+        "key": job.key().as_str(),
+        "cause": job.cause().map(|cause| cause.to_string()),
+        "error": job.last_error(),
+        "attempts_made": job.attempts_made(),
     })
 }
 
-fn dead_letter_row(call: &Job) -> [String; 6] {
+fn dead_letter_row(job: &Job) -> [String; 6] {
     [
-        call.ticket().to_string(),
-        duration(dead_for(call)),
-        printable(call.function().unwrap_or("?")),
-        printable(call.key().as_str()),
-        call.cause().map_or_else(String::new, |cause| cause.to_string()),
-        printable(call.last_error().unwrap_or_default()),
+        job.ticket().to_string(),
+        duration(dead_for(job)),
+        printable(job.function().unwrap_or("?")),
+        printable(job.key().as_str()),
+        job.cause().map_or_else(String::new, |cause| cause.to_string()),
+        printable(job.last_error().unwrap_or_default()),
     ]
 }
 
-fn dead_for(call: &Job) -> Duration {
-    call.died_at().map(age).unwrap_or_default()
+fn dead_for(job: &Job) -> Duration {
+    job.died_at().map(age).unwrap_or_default()
 }

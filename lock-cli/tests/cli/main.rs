@@ -1,4 +1,4 @@
-//! What operators see: metrics, the CLI and its web page.
+//! The `distributed-lock` program and its web page, on real servers and in a real browser.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,8 +8,7 @@
 )]
 
 mod browser;
-mod cli;
-mod metrics;
+mod commands;
 mod page;
 mod show;
 mod support;

@@ -1,4 +1,4 @@
-//! The `distributed-lock` CLI.
+//! `list`, `release`, `forget`, `watch` and `queue`, and the exit codes.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{ChildStdout, Stdio};
@@ -6,57 +6,40 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
-use lock_tests::process::{Owned, Piped, command};
+use lock_tests::process::{Owned, command};
 use lock_tests::traces::Traces;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually_blocking, spawn, within};
+use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually_blocking, spawn, within};
 use serde_json::Value;
 
-use crate::support::{SOON, dead_letter, program, run, web_1};
+use crate::support::{dead_letter, program, run, web_1};
 
-const TTL: &str = "60000";
-
-/// A process that holds or wants this lock.
-fn replica(url: &str, key: &str) -> Piped {
-    let mut hold = command(env!("CARGO_BIN_EXE_test-child"));
-    hold.args(["lock", "hold", url, key, TTL]);
-    Piped::spawn(hold)
-}
-
-/// "It hangs": one of three replicas has the lock, and nobody knows which, or which lock it is.
-fn one_command_shows_who_holds_what_and_who_waits(url: &str) {
-    let mut holder = replica(url, "order:42");
-    assert!(holder.line().starts_with("held "));
-    let waiting = [replica(url, "order:42"), replica(url, "order:42")];
-    eventually_blocking("two replicas wait", SOON, || {
-        run(url, &["list"]).line("order:42").ends_with(" 2")
-    });
-    let listed = run(url, &["list"]);
-    let line = listed.line("order:42");
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let parts: Vec<_> = line.split(' ').collect();
-    assert_eq!((parts[0], parts[1]), ("lock:", "order:42"), "{line}");
-    assert!(line.contains(&format!("{host}:{}", holder.id())), "{line}");
-    assert!(line.contains("test-child/lock.rs"), "{line}");
-    assert!(parts[2].ends_with('s'), "{line}");
-    assert_eq!((listed.code, listed.output.lines().count()), (0, 2), "{listed:?}");
-    drop(holder);
-    drop(waiting);
-}
-
-#[test]
-fn one_command_is_enough_on_one_server() {
-    one_command_shows_who_holds_what_and_who_waits(&RedisServer::start().url());
-}
-
-#[test]
-fn one_command_is_enough_on_postgres() {
-    for database in [TestDatabase::new(), TestDatabase::pooled()] {
-        one_command_shows_who_holds_what_and_who_waits(&database.url());
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn list_shows_holder_and_waiters_on_every_topology() {
+    each_topology(Duration::ZERO, async |fixture| {
+        let url = fixture.url();
+        let holder = LockManager::connect(url).await.unwrap();
+        let _guard = holder.lock("order:42").acquire().await.unwrap();
+        let waiters = [fixture.manager(), fixture.another_manager()]
+            .map(|locks| spawn(locks.lock("order:42").wait_forever().acquire()));
+        eventually_blocking("two managers wait", TIMEOUT, || {
+            run(url, &["list"]).line("order:42").ends_with(" 2")
+        });
+        let listed = run(url, &["list"]);
+        let line = listed.line("order:42");
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let parts: Vec<_> = line.split(' ').collect();
+        assert_eq!((parts[0], parts[1]), ("lock:", "order:42"), "{line}");
+        assert!(line.contains(&format!("{host}:{}", std::process::id())), "{line}");
+        assert!(line.contains("cli/commands.rs"), "{line}");
+        assert!(parts[2].ends_with('s'), "{line}");
+        assert_eq!((listed.code, listed.output.lines().count()), (0, 2), "{listed:?}");
+        waiters.iter().for_each(|waiter| waiter.abort());
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn on_postgres_it_releases_locks_and_retries_calls_of_any_namespace() {
+async fn release_and_retry_find_the_namespace_on_postgres() {
     let database = TestDatabase::pooled();
     let url = database.url();
     assert!(run(&url, &["list"]).errors.contains("check the database in the URL"));
@@ -76,27 +59,12 @@ async fn on_postgres_it_releases_locks_and_retries_calls_of_any_namespace() {
 }
 
 #[test]
-fn the_schema_for_postgres_is_printed_without_a_server() {
+fn schema_prints_sql_without_a_server() {
     assert_eq!(run("", &["schema"]).output, lock_runtime::postgres::SCHEMA);
 }
 
-#[test]
-fn one_command_is_enough_behind_sentinels() {
-    one_command_shows_who_holds_what_and_who_waits(&SentinelGroup::start().url());
-}
-
-#[test]
-fn one_command_is_enough_in_a_cluster() {
-    one_command_shows_who_holds_what_and_who_waits(&ClusterGroup::start().url());
-}
-
-#[test]
-fn one_command_is_enough_on_redlock_servers() {
-    one_command_shows_who_holds_what_and_who_waits(&RedlockGroup::start(3).url());
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn all_namespaces_are_found_unless_one_is_named() {
+async fn list_covers_all_namespaces_unless_one_is_named() {
     let server = RedisServer::start();
     let url = server.url();
     let mut guards = Vec::new();
@@ -128,7 +96,7 @@ async fn all_namespaces_are_found_unless_one_is_named() {
     let none = run(&url, &["list", "--namespace", "elsewhere:"]);
     assert_eq!(none.code, 0);
     assert!(none.errors.contains("in the namespace \"elsewhere:\""), "{none:?}");
-    // A namespace without its last character would be another one, in which everything is free.
+    // Without the colon this is another namespace, in which every lock would seem free.
     let wrong = run(&url, &["--namespace", "shop", "release", "job", "--yes"]);
     assert!(
         wrong.code == 2 && wrong.errors.contains("did you mean \"shop:\"?"),
@@ -137,7 +105,7 @@ async fn all_namespaces_are_found_unless_one_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_of_redlock_servers_is_enough() {
+async fn commands_work_with_one_redlock_server_down() {
     let mut group = RedlockGroup::start(3);
     let url = group.url();
     let locks = LockManager::builder()
@@ -155,7 +123,7 @@ async fn a_majority_of_redlock_servers_is_enough() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_texts_of_the_database_are_no_locks() {
+async fn unrelated_redis_strings_are_not_treated_as_locks() {
     let server = RedisServer::start();
     let url = server.url();
     for number in 0..300 {
@@ -193,17 +161,17 @@ async fn other_texts_of_the_database_are_no_locks() {
 }
 
 #[test]
-fn a_lock_of_another_library_is_found() {
+fn list_and_show_find_lock_of_another_library() {
     let server = RedisServer::start();
     server.cli(&["SET", "lock:job", "a token", "PX", "60000"]);
     for arguments in [&["list"][..], &["show", "job"]] {
-        let said = run(&server.url(), arguments);
-        assert!(said.line("job").contains("another client"), "{said:?}");
+        let output = run(&server.url(), arguments);
+        assert!(output.line("job").contains("another client"), "{output:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_needs_permission_for_his_namespace_only() {
+async fn commands_need_permission_for_one_namespace_only() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).namespace("shop:");
     let _guard = builder.connect().await.unwrap().lock("job").acquire().await.unwrap();
@@ -217,13 +185,13 @@ async fn a_user_needs_permission_for_his_namespace_only() {
         &["queue"],
         &["release", "job", "--yes"],
     ] {
-        let said = run(&url, arguments);
-        assert_eq!(said.code, 0, "{arguments:?}: {said:?}");
+        let output = run(&url, arguments);
+        assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_can_be_limited_by_prefix_and_age_and_is_sorted_by_age() {
+async fn list_filters_by_prefix_and_age_oldest_first() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let mut guards = Vec::new();
@@ -249,14 +217,14 @@ async fn a_list_can_be_limited_by_prefix_and_age_and_is_sorted_by_age() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_names_the_processes_that_wait() {
+async fn show_names_waiting_processes() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url());
     let [one, two] = ["web-1", "web-2"].map(|owner| builder.clone().owner(owner));
     let (one, two) = (one.connect().await.unwrap(), two.connect().await.unwrap());
     let guard = one.lock("job").name("ship").acquire().await.unwrap();
-    let waiting = spawn(async move { two.lock("job").name("refund").wait(SOON).acquire().await });
-    eventually_blocking("it waits", SOON, || {
+    let waiting = spawn(async move { two.lock("job").name("refund").wait(TIMEOUT).acquire().await });
+    eventually_blocking("it waits", TIMEOUT, || {
         run(&server.url(), &["show", "job"])
             .output
             .contains("  web-2 in refund waits with 1 call\n")
@@ -274,7 +242,7 @@ async fn show_names_the_processes_that_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_with_several_holders_has_one_line_and_a_release_takes_it_from_all() {
+async fn shared_lock_is_listed_once_and_released_for_all() {
     let server = RedisServer::start();
     let url = server.url();
     let locks = LockManager::builder().url(&url).owner("web-1").connect().await.unwrap();
@@ -297,17 +265,19 @@ async fn a_lock_with_several_holders_has_one_line_and_a_release_takes_it_from_al
         "{released:?}"
     );
     for holder in &holders {
-        within(SOON, "the loss", holder.lease().lost()).await;
+        within(TIMEOUT, "the loss", holder.lease().lost()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forget_removes_the_result_of_a_job() {
+async fn forget_deletes_cached_result() {
     let server = RedisServer::start();
     let url = server.url();
     let locks = LockManager::connect(&url).await.unwrap();
     let job = async |rows: u32| {
-        let request = locks.lock("nightly").run_once(SOON * 100, async { Ok::<_, ()>(rows) });
+        let request = locks
+            .lock("nightly")
+            .run_once(TIMEOUT * 100, async { Ok::<_, ()>(rows) });
         request.await.unwrap().unwrap()
     };
     assert_eq!((job(1).await, job(2).await), (1, 1));
@@ -322,7 +292,7 @@ async fn forget_removes_the_result_of_a_job() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_says_who_loses_the_lock_and_asks_first() {
+async fn release_names_holder_and_asks_for_confirmation() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     let guard = locks
@@ -331,22 +301,22 @@ async fn release_says_who_loses_the_lock_and_asks_first() {
         .acquire()
         .await
         .unwrap();
-    // Nobody can answer.
+    // Without a terminal, the program cannot ask.
     let refused = run(&server.url(), &["release", "job"]);
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.errors.contains("--yes"), "{refused:?}");
     for (answer, code) in [("n", 1), ("y", 0)] {
-        let asked = Asked::by(&server.url(), "release job");
+        let prompt = Prompt::start(&server.url(), "release job");
         assert!(
-            asked.question.contains("web-1 holds \"job\" for "),
+            prompt.question.contains("web-1 holds \"job\" for "),
             "{}",
-            asked.question
+            prompt.question
         );
         assert!(guard.lease().is_held());
-        assert_eq!(asked.answer(answer), code);
+        assert_eq!(prompt.answer(answer), code);
     }
     assert_eq!(
-        within(SOON, "the loss", guard.lease().lost()).await,
+        within(TIMEOUT, "the loss", guard.lease().lost()).await,
         LostReason::Missing
     );
     assert_eq!(run(&server.url(), &["release", "job", "--yes"]).code, 1, "it is free");
@@ -359,27 +329,27 @@ async fn release_says_who_loses_the_lock_and_asks_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_spares_a_holder_that_came_after_the_question() {
+async fn release_spares_holder_that_acquired_during_prompt() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let shown = locks.lock("job").acquire().await.unwrap();
-    let asked = Asked::by(&server.url(), "release job");
+    let prompt = Prompt::start(&server.url(), "release job");
     shown.release().await.unwrap();
     let _next = locks.lock("job").acquire().await.unwrap();
-    assert_eq!(asked.answer("y"), 1);
+    assert_eq!(prompt.answer("y"), 1);
     assert!(locks.inspect("job").await.unwrap().is_some());
 }
 
 /// A command that waits for the answer in a terminal.
-struct Asked {
+struct Prompt {
     program: Owned,
     question: String,
     /// Open, so that the program can continue writing.
     _output: BufReader<ChildStdout>,
 }
 
-impl Asked {
-    fn by(url: &str, arguments: &str) -> Self {
+impl Prompt {
+    fn start(url: &str, arguments: &str) -> Self {
         let mut program = in_terminal(url, arguments);
         let mut output = BufReader::new(program.child().stdout.take().unwrap());
         let mut question = String::new();
@@ -397,17 +367,17 @@ impl Asked {
         }
     }
 
-    /// The exit code of the program.
+    /// Types `answer`, and returns the exit code.
     fn answer(mut self, answer: &str) -> i32 {
         writeln!(self.program.child().stdin.as_mut().unwrap(), "{answer}").unwrap();
-        eventually_blocking("it ends", SOON, || self.program.ended().is_some());
+        eventually_blocking("it ends", TIMEOUT, || self.program.ended().is_some());
         self.program.ended().unwrap().code().unwrap()
     }
 }
 
 /// Runs the program in a terminal, by `script` (util-linux).
 fn in_terminal(url: &str, arguments: &str) -> Owned {
-    let program = format!("{} distributed-lock {arguments}", env!("CARGO_BIN_EXE_test-child"));
+    let program = format!("{} {arguments}", env!("CARGO_BIN_EXE_distributed-lock"));
     let mut script = command("script");
     script.args(["--quiet", "--return", "--command", &program, "/dev/null"]);
     script.env("LOCK_URL", url).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -415,7 +385,7 @@ fn in_terminal(url: &str, arguments: &str) -> Owned {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_draws_the_oldest_locks_again_and_again() {
+async fn watch_redraws_oldest_locks_in_a_terminal() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let _old = locks.lock("old").acquire().await.unwrap();
@@ -443,7 +413,7 @@ async fn watch_draws_the_oldest_locks_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queue_counts_and_changes_jobs() {
+async fn queue_counts_retries_cancels_and_purges_jobs() {
     let server = RedisServer::start();
     let (url, locks) = (server.url(), LockManager::connect(server.url()).await.unwrap());
     let tickets = [
@@ -476,27 +446,27 @@ async fn queue_counts_and_changes_jobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn purge_asks_first_and_spares_a_job_that_died_after_the_question() {
+async fn purge_spares_job_that_died_during_prompt() {
     let (server, database) = (RedisServer::start(), TestDatabase::new());
     for url in [server.url(), database.url()] {
         let locks = LockManager::connect(&url).await.unwrap();
         let old = dead_letter(&locks, 1).await;
-        let asked = Asked::by(&url, "queue purge");
-        let question = &asked.question;
+        let prompt = Prompt::start(&url, "queue purge");
+        let question = &prompt.question;
         assert!(question.contains(": 1 in the namespace \"lock:\""), "{question}");
-        assert_eq!(asked.answer("n"), 1);
+        assert_eq!(prompt.answer("n"), 1);
         assert!(locks.queue().get(old).await.unwrap().is_some());
 
-        let asked = Asked::by(&url, "queue purge");
+        let prompt = Prompt::start(&url, "queue purge");
         let new = dead_letter(&locks, 2).await;
-        assert_eq!(asked.answer("y"), 0);
+        assert_eq!(prompt.answer("y"), 0);
         assert!(locks.queue().get(old).await.unwrap().is_none());
         assert!(locks.queue().get(new).await.unwrap().is_some());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_are_told_who_changed_their_calls() {
+async fn worker_logs_which_operator_retried_a_job() {
     let traces = Traces::of_process();
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
@@ -504,7 +474,7 @@ async fn workers_are_told_who_changed_their_calls() {
     let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    eventually_blocking("a worker has logged it", SOON, || {
+    eventually_blocking("a worker has logged it", TIMEOUT, || {
         // A message may be lost before the worker listens.
         run(&server.url(), &["queue", "retry", &ticket.to_string()]);
         let change = format!("alice@{host}: 1 retried");
@@ -514,7 +484,7 @@ async fn workers_are_told_who_changed_their_calls() {
 }
 
 #[test]
-fn exit_codes_tell_wrong_arguments_from_a_server_that_is_away() {
+fn exit_code_distinguishes_bad_arguments_from_unreachable_server() {
     let wrong = ["list --older-than soon", "queue retry", "queue cancel 7", "lists"];
     for arguments in wrong {
         let arguments: Vec<_> = arguments.split(' ').collect();
@@ -526,14 +496,14 @@ fn exit_codes_tell_wrong_arguments_from_a_server_that_is_away() {
         ("", 2, "--url"),
         ("127.0.0.1:6379", 2, "invalid lock URL"),
     ] {
-        let said = run(url, &["list"]);
-        assert_eq!(said.code, code, "{said:?}");
-        assert!(said.errors.contains(says), "{said:?}");
+        let output = run(url, &["list"]);
+        assert_eq!(output.code, code, "{output:?}");
+        assert!(output.errors.contains(says), "{output:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_may_stop_after_the_first_lines() {
+async fn list_succeeds_when_pipe_closes_early() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let mut guards = Vec::new();
@@ -546,6 +516,6 @@ async fn a_reader_may_stop_after_the_first_lines() {
     let mut output = BufReader::new(list.child().stdout.take().unwrap());
     output.read_line(&mut String::new()).unwrap();
     drop(output);
-    eventually_blocking("it ends", SOON, || list.ended().is_some());
+    eventually_blocking("it ends", TIMEOUT, || list.ended().is_some());
     assert!(list.ended().unwrap().success());
 }

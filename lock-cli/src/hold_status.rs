@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use super::output::age;
-use crate::holder::{Holder, LongHold, WaitingProcess};
+use lock_runtime::admin::{self, LongHold};
+use lock_runtime::{Holder, WaitingProcess};
+
+use crate::output::age;
 
 /// Why a lock is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Status {
+pub(crate) enum Status {
     /// An ordinary call holds the lock. If it has done so for a long time, it may be stuck.
     Held,
     /// A leader holds the lock, and renews it.
@@ -21,12 +23,17 @@ pub(super) enum Status {
 }
 
 impl Status {
-    pub(super) fn of(holder: &Holder) -> Self {
-        if holder.open_tie().is_some() {
+    pub(crate) fn of(holder: &Holder) -> Self {
+        if admin::open_tie(holder).is_some() {
             return Self::OpenTie;
         }
         let held_for = holder.since().map(age).unwrap_or_default();
-        Self::new(holder.long_hold(), held_for, holder.remaining(), holder.shared_by())
+        Self::new(
+            admin::long_hold(holder),
+            held_for,
+            holder.remaining(),
+            holder.shared_by(),
+        )
     }
 
     fn new(long_hold: LongHold, held_for: Duration, remaining: Duration, holders: u64) -> Self {
@@ -67,7 +74,7 @@ impl Status {
     }
 
     /// The name of the status in JSON.
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Held => "held",
             Self::Leader => "leader",
@@ -80,7 +87,7 @@ impl Status {
 
 /// Returns true if `holder` is a leader and `process` is waiting to succeed it. A candidate that
 /// waits behind a non-leader is not a standby, because the service then has no leader.
-pub(super) fn is_standby(holder: &Holder, process: &WaitingProcess) -> bool {
+pub(crate) fn is_standby(holder: &Holder, process: &WaitingProcess) -> bool {
     // Redlock stores no details about waiting processes, so their owner is empty. Assume that they
     // are standbys, like most processes that wait for a leader's lock.
     holder.is_leader() && (process.is_standby() || process.owner().is_empty())
@@ -102,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_healthy_until_it_misses_a_renewal() {
+    fn leader_is_healthy_until_it_misses_a_renewal() {
         assert_eq!(status(true, None, 0, 1, 1), Status::Leader);
         assert_eq!(status(true, None, 9_000, 15, 1), Status::Leader);
         assert_eq!(status(true, None, 9_000, 9, 1), Status::LeaderNotRenewing);
     }
 
     #[test]
-    fn hold_at_least_does_not_excuse_a_call_that_still_runs() {
+    fn running_call_with_hold_at_least_counts_as_held() {
         let status = |held_for, remaining, holders| status(false, Some(3_600), held_for, remaining, holders);
         assert_eq!(status(600, 3_000, 1), Status::HoldAtLeast);
         assert_eq!(status(3_590, 10, 1), Status::HoldAtLeast);

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::holders::{Held, TITLES, sort};
-use super::output::{Table, print_line, terminal_lines};
-use super::target::Target;
-use super::{CliError, Outcome};
+use crate::holders::{Held, TITLES, sort};
+use crate::output::{Table, print_line, terminal_lines};
+use crate::server::Server;
+use crate::{CliError, Exit};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The ANSI escape sequence that moves the cursor to the top left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-pub(super) async fn run(target: &Target, prefix: &str, as_json: bool) -> Result<Outcome, CliError> {
+pub(crate) async fn run(server: &Server, prefix: &str, as_json: bool) -> Result<Exit, CliError> {
     if as_json || terminal_lines().is_none() {
         let instead =
             "`watch` needs a terminal and does not support `--json`; use `list` to write to a file or a script";
@@ -23,7 +23,7 @@ pub(super) async fn run(target: &Target, prefix: &str, as_json: bool) -> Result<
         interval.tick().await;
         // Reserve lines for the header, the blank line, the count and the cursor.
         let most = terminal_lines().unwrap_or_default().saturating_sub(4);
-        let (oldest, count) = oldest(target, prefix, most).await?;
+        let (oldest, count) = oldest(server, prefix, most).await?;
         print_line(CLEAR)?;
         Table::new(TITLES).print(oldest.iter().map(Held::row))?;
         print_line(format!("\nheld: {count}"))?;
@@ -31,9 +31,9 @@ pub(super) async fn run(target: &Target, prefix: &str, as_json: bool) -> Result<
 }
 
 /// Returns up to `most` locks, longest-held first, and the total number of held locks.
-pub(super) async fn oldest(target: &Target, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
+pub(crate) async fn oldest(server: &Server, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
     let (mut oldest, mut count) = (Vec::new(), 0);
-    let visited = target.visit_held(prefix, |held| {
+    let visited = server.visit_held(prefix, |held| {
         count += 1;
         oldest.push(held);
         // Trim the list periodically, because there may be millions of locks.

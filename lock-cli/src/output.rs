@@ -6,32 +6,32 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
-pub(super) fn print_line(line: impl Display) -> io::Result<()> {
+pub(crate) fn print_line(line: impl Display) -> io::Result<()> {
     writeln!(io::stdout(), "{line}")
 }
 
 /// Prints `object` for scripts, or `line` for people.
-pub(super) fn report(as_json: bool, object: &Value, line: &str) -> io::Result<()> {
+pub(crate) fn report(as_json: bool, object: &Value, line: &str) -> io::Result<()> {
     if as_json { print_line(object) } else { print_line(line) }
 }
 
 /// A table that is printed in batches of rows. `widths` is kept between batches, so a later batch
 /// can widen a column, but never narrows it.
-pub(super) struct Table<const N: usize> {
+pub(crate) struct Table<const N: usize> {
     /// `None` once the titles are printed.
     titles: Option<[String; N]>,
     widths: [usize; N],
 }
 
 impl<const N: usize> Table<N> {
-    pub(super) fn new(titles: [&str; N]) -> Self {
+    pub(crate) fn new(titles: [&str; N]) -> Self {
         Self {
             titles: Some(titles.map(str::to_owned)),
             widths: [0; N],
         }
     }
 
-    pub(super) fn print(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> io::Result<()> {
+    pub(crate) fn print(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> io::Result<()> {
         let rows: Vec<_> = self.titles.take().into_iter().chain(rows).collect();
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -53,7 +53,7 @@ impl<const N: usize> Table<N> {
 }
 
 /// Returns the height of the terminal, or `None` if stdout is not a terminal.
-pub(super) fn terminal_lines() -> Option<usize> {
+pub(crate) fn terminal_lines() -> Option<usize> {
     /// The traditional height, for terminals that do not report their size.
     const USUAL: usize = 24;
     if !io::stdout().is_terminal() {
@@ -70,7 +70,7 @@ pub(super) fn terminal_lines() -> Option<usize> {
 
 /// Escapes control characters, so that text read from the server cannot manipulate the operator's
 /// terminal.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let mut printable = String::with_capacity(text.len());
     for char in text.chars() {
         // Also escape invisible characters that change the text direction.
@@ -84,17 +84,17 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Formats a duration in whole seconds, as in `3m 12s`.
-pub(super) fn duration(duration: Duration) -> String {
+pub(crate) fn duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
 /// Formats a time for JSON, as in `2026-12-22T03:00:00.000Z`.
-pub(super) fn timestamp(time: SystemTime) -> String {
+pub(crate) fn timestamp(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(printable_time(time)).to_string()
 }
 
 /// Formats a time for people, as in `2026-12-22T03:00:00Z`.
-pub(super) fn date(time: SystemTime) -> String {
+pub(crate) fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(printable_time(time)).to_string()
 }
 
@@ -105,7 +105,7 @@ fn printable_time(time: SystemTime) -> SystemTime {
 }
 
 /// Returns the elapsed time by the local clock, or zero if `since` is in the future.
-pub(super) fn age(since: SystemTime) -> Duration {
+pub(crate) fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_default()
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_cannot_change_the_terminal() {
+    fn control_characters_in_keys_are_escaped() {
         assert_eq!(printable("a\u{1b}[2J\nb 'é' \u{202e}"), "a\\u{1b}[2J\\nb 'é' \\u{202e}");
     }
 

@@ -2,23 +2,19 @@
 
 use std::error::Error;
 use std::process::Command;
-use std::time::Duration;
 
 use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockError, LockManager, LockRequest, distributed_lock};
-use lock_tests::{RedisServer, eventually, process, spawn, within};
+use lock_tests::{RedisServer, TIMEOUT, eventually, process, spawn, within};
 use tokio::task::JoinHandle;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls};
 
-/// The longest that something may take, on a machine with other work.
-pub(crate) const SOON: Duration = Duration::from_secs(20);
-
-/// The operator's program for this server.
+/// Builds the command line for the server at `url`.
 pub(crate) fn program(url: &str, arguments: &[&str]) -> Command {
-    let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
-    command.arg("distributed-lock").args(arguments);
+    let mut command = process::command(env!("CARGO_BIN_EXE_distributed-lock"));
+    command.args(arguments);
     command
         .env("LOCK_URL", url)
         .env_remove("LOCK_NAMESPACE")
@@ -32,15 +28,15 @@ pub(crate) async fn web_1(server: &RedisServer) -> LockManager {
     builder.connect().await.unwrap()
 }
 
-/// What the program says and how it ends.
+/// The exit code, stdout and stderr of the program.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct Output {
     pub(crate) code: i32,
     pub(crate) output: String,
     pub(crate) errors: String,
 }
 
-impl Said {
+impl Output {
     /// The first line with this text, without repeated spaces.
     pub(crate) fn line(&self, text: &str) -> String {
         let line = self.output.lines().find(|line| line.contains(text));
@@ -49,9 +45,9 @@ impl Said {
     }
 }
 
-pub(crate) fn run(url: &str, arguments: &[&str]) -> Said {
+pub(crate) fn run(url: &str, arguments: &[&str]) -> Output {
     let output = program(url, arguments).output().unwrap();
-    Said {
+    Output {
         code: output.status.code().unwrap(),
         output: String::from_utf8(output.stdout).unwrap(),
         errors: String::from_utf8(output.stderr).unwrap(),
@@ -77,13 +73,13 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     guard.release().await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
-    eventually("the call is a dead letter", SOON, async || {
+    eventually("the call is a dead letter", TIMEOUT, async || {
         let call = locks.queue().get(ticket).await.unwrap();
         call.is_some_and(|call| call.state() == JobState::Dead)
     })
     .await;
     drop(stop);
-    within(SOON, "the worker's end", worker).await.unwrap().unwrap();
+    within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
     ticket
 }
 

@@ -1,0 +1,160 @@
+//! What `lock-cli` needs beyond the public API. It may change in any version.
+
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
+
+use crate::backend::job_store::{DeadJobAction, JobCounts, QueueCounts};
+use crate::backend::{AllNamespaces, BackendError, Record, RecordKind, retry_transient};
+pub use crate::backend::{Search, SearchPage};
+use crate::background::runtime::Deadline;
+use crate::builder::LockManagerBuilder;
+pub use crate::cached_result::CachedResult;
+use crate::context::host;
+use crate::error::LockError;
+use crate::holder::Holder;
+pub use crate::holder::{LongHold, OpenTie};
+use crate::jobs::{Job, Queue};
+use crate::key::Key;
+use crate::manager::{INSPECT_TIMEOUT, LockManager};
+
+/// The prefix of the keys under which this library stores its own data.
+pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;
+
+/// Connects a manager that acquires no locks, so it needs fewer permissions and does not wait for a
+/// restarted Redlock server. A holder whose lock it releases logs `user` and this host's name.
+pub async fn connect(mut builder: LockManagerBuilder, user: &str) -> Result<LockManager, LockError> {
+    builder.settings.is_operator = true;
+    builder.owner(format!("{user}@{}", host())).connect().await
+}
+
+/// The locks of all namespaces on a server.
+pub struct Namespaces {
+    all: Box<dyn AllNamespaces>,
+    locks: LockManager,
+}
+
+impl Namespaces {
+    /// Returns `None` if other processes cannot see the locks of this manager.
+    pub fn of(locks: &LockManager) -> Result<Option<Self>, LockError> {
+        let all = locks.0.context.capabilities.admin(None)?.all_namespaces();
+        let locks = locks.clone();
+        Ok(all.map(|all| Self { all, locks }))
+    }
+
+    /// Scans the server, page by page.
+    pub fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, LockError>> {
+        self.all.search(wanted).map_err(unavailable).boxed()
+    }
+
+    /// Returns the holders of those `names` in `namespace` that are held.
+    pub async fn holders(&self, namespace: &str, names: &[String]) -> Result<Vec<Holder>, LockError> {
+        let held = self.all.read(namespace, names).await.map_err(unavailable)?;
+        let holders = held.into_iter().map(|held| {
+            let mut key = Key::from(held.name.strip_prefix(namespace).unwrap_or(&held.name));
+            key.set_namespace(namespace);
+            Holder::new(key, held, |_| None)
+        });
+        Ok(holders.collect())
+    }
+
+    /// Returns a manager for `namespace` that shares the connections. It must not acquire locks.
+    pub fn manager(&self, namespace: &str) -> Result<LockManager, LockError> {
+        self.locks.with_backend(self.all.in_namespace(namespace), namespace)
+    }
+}
+
+fn unavailable(BackendError { reason, source, .. }: BackendError) -> LockError {
+    LockError::backend(None, reason, source)
+}
+
+/// Returns the transaction that keeps the lock held after its lease has ended, if there is one.
+pub fn open_tie(holder: &Holder) -> Option<&OpenTie> {
+    holder.open_tie()
+}
+
+/// Returns the options that make the holder keep its lock for long on purpose.
+pub fn long_hold(holder: &Holder) -> LongHold {
+    holder.long_hold()
+}
+
+/// Force-releases the lock if `holder` still holds it. Returns true if it did.
+pub async fn force_release(locks: &LockManager, holder: &Holder) -> Result<bool, LockError> {
+    let token = Some(holder.token().to_owned());
+    locks.force_release_from(holder.key().clone(), token).await
+}
+
+/// Returns the result that `once` has cached for `key`.
+pub async fn cached_result(locks: &LockManager, key: Key) -> Result<Option<CachedResult>, LockError> {
+    let results = locks.0.context.capabilities.results(&key)?;
+    let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
+    let read = async |name: &str| {
+        let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
+            return Ok(None);
+        };
+        let record = retry_transient(&deadline, || results.load(name, deadline.left())).await?;
+        Ok(record.map(|record| CachedResult::new(&record, remaining)))
+    };
+    locks.request(key, read).await
+}
+
+/// The last successful run of a periodic job.
+pub struct LastSuccess {
+    /// The tick that it ran for, in Unix milliseconds.
+    pub tick_ms: u64,
+    /// When it finished, in Unix milliseconds.
+    pub finished_ms: u64,
+    /// `None` for a cron job.
+    pub period: Option<Duration>,
+    /// The owner label of the process that ran it.
+    pub owner: String,
+}
+
+impl LastSuccess {
+    fn new(record: Record) -> Option<Self> {
+        let (period_ms, owner) = record.text.split_once(' ')?;
+        Some(Self {
+            tick_ms: record.number,
+            finished_ms: record.written_ms,
+            period: Some(Duration::from_millis(period_ms.parse().ok()?)).filter(|period| !period.is_zero()),
+            owner: owner.to_owned(),
+        })
+    }
+}
+
+/// Returns the last successful run of the periodic job `key`.
+pub async fn last_success(locks: &LockManager, key: Key) -> Result<Option<LastSuccess>, LockError> {
+    let schedules = locks.0.context.capabilities.schedules(&key)?;
+    let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
+    let read = async |name: &str| {
+        retry_transient(&deadline, || schedules.read(name, RecordKind::Success, deadline.left())).await
+    };
+    Ok(locks.request(key, read).await?.1.and_then(LastSuccess::new))
+}
+
+/// Tells the workers about a change that an operator made to the queue, so that they log it.
+pub async fn announce(queue: &Queue, change: &str) -> Result<(), LockError> {
+    let change = format!("{}: {change}", queue.manager.0.context.owner);
+    let announced = queue.request(move |store, timeout| store.announce(change.clone(), timeout));
+    announced.await
+}
+
+/// Returns the first `limit` unfinished jobs for `key` in the order in which they will run, and the
+/// number of all of them.
+pub async fn unfinished_jobs(queue: &Queue, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
+    let key = key.to_owned();
+    let page = queue.request(move |store, timeout| store.list_group(key.clone(), limit, timeout));
+    let page = page.await?;
+    Ok((page.jobs.into_iter().map(Job::new).collect(), page.count))
+}
+
+/// Returns the number of jobs in each state, and the server's time in Unix milliseconds.
+pub async fn counts_and_time(queue: &Queue) -> Result<(QueueCounts, u64), LockError> {
+    let JobCounts { counts, now } = queue.timed_counts().await?;
+    Ok((counts, now))
+}
+
+/// Like [`Queue::purge`], at the time `now` that [`counts_and_time`] returned.
+pub async fn purge_at(queue: &Queue, now: u64, older_than: Duration) -> Result<u64, LockError> {
+    queue.sweep_dead_at(now, DeadJobAction::Forget, older_than).await
+}
