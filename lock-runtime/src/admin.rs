@@ -9,7 +9,6 @@ use crate::backend::{AllNamespaces, BackendError, Record, RecordKind, retry_tran
 pub use crate::backend::{Search, SearchPage};
 use crate::background::runtime::Deadline;
 use crate::builder::LockManagerBuilder;
-pub use crate::cached_result::CachedResult;
 use crate::context::host;
 use crate::error::LockError;
 use crate::holder::Holder;
@@ -17,6 +16,7 @@ pub use crate::holder::{LongHold, OpenTie};
 use crate::jobs::{Job, Queue};
 use crate::key::Key;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
+pub use crate::once::record::CachedResult;
 
 /// The prefix of the keys under which this library stores its own data.
 pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;

@@ -53,7 +53,7 @@ pub struct LockManagerBuilder {
     default_wait: Option<Duration>,
     outage_timeout: Duration,
     #[cfg(feature = "queue")]
-    queue: crate::queue_settings::QueueSettings,
+    queue: crate::job_settings::JobSettings,
 }
 
 impl Default for LockManagerBuilder {
@@ -68,7 +68,7 @@ impl Default for LockManagerBuilder {
             default_wait: None,
             outage_timeout: Duration::MAX,
             #[cfg(feature = "queue")]
-            queue: crate::queue_settings::QueueSettings::default(),
+            queue: crate::job_settings::JobSettings::default(),
         }
     }
 }
@@ -297,7 +297,7 @@ impl LockManagerBuilder {
     /// Propagates the distributed trace context from the caller that enqueues a job to the worker
     /// that runs it. Default: no context is propagated.
     #[cfg(feature = "queue")]
-    pub fn trace_propagation(mut self, propagation: impl crate::queue_settings::TracePropagation) -> Self {
+    pub fn trace_propagation(mut self, propagation: impl crate::job_settings::TracePropagation) -> Self {
         self.queue.propagation = Some(Arc::new(propagation));
         self
     }

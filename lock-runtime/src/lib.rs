@@ -54,8 +54,6 @@ mod backend;
 )]
 mod background;
 mod builder;
-#[cfg(feature = "once")]
-mod cached_result;
 mod call;
 mod context;
 mod election;
@@ -68,20 +66,22 @@ mod guard;
 pub mod guide;
 mod holder;
 #[cfg(feature = "queue")]
+mod job_settings;
+#[cfg(feature = "queue")]
 pub mod jobs;
 mod key;
 mod lease;
 mod manager;
-mod mutex;
+#[cfg(feature = "once")]
+mod once;
 mod options;
 #[cfg(feature = "postgres")]
 pub mod postgres;
-#[cfg(feature = "queue")]
-mod queue_settings;
 mod request;
 mod response;
 mod shield;
 pub mod store;
+mod sync;
 mod telemetry;
 
 pub use backend::net::tls::Tls;
@@ -134,13 +134,9 @@ pub mod simulation {
 /// Items used by the attribute's generated code. Not a public API: they may change in any version.
 #[doc(hidden)]
 pub mod __private {
-    #[cfg(feature = "once")]
-    pub use crate::cached_result::{Fingerprint, fingerprint};
     pub use crate::call::annotated::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::call::key_list::{KeyList, keys};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
-    #[cfg(feature = "once")]
-    pub use crate::call::once::{Cacheable, Once, result_codec};
     pub use crate::call::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
@@ -148,6 +144,10 @@ pub mod __private {
     #[cfg(feature = "queue")]
     pub use crate::jobs::private as queue;
     #[cfg(feature = "once")]
-    pub use crate::manager::run_once::ResultCodec;
+    pub use crate::once::ResultCodec;
+    #[cfg(feature = "once")]
+    pub use crate::once::attribute::{Cacheable, Once, result_codec};
+    #[cfg(feature = "once")]
+    pub use crate::once::record::{Fingerprint, fingerprint};
     pub use crate::options::CallOptions;
 }

@@ -2,21 +2,15 @@
 
 use std::future::Future;
 use std::panic::Location;
-#[cfg(feature = "once")]
-use std::pin::pin;
 use std::time::Duration;
 
-#[cfg(feature = "once")]
-use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
-#[cfg(feature = "once")]
-use crate::call::once::result_codec;
 use crate::error::LockError;
 use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
 use crate::lease::run;
 use crate::manager::LockManager;
 #[cfg(feature = "once")]
-use crate::manager::run_once::committed;
+use crate::once::record::Fingerprint;
 use crate::options::CallOptions;
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
@@ -35,13 +29,13 @@ use crate::options::CallOptions;
 #[must_use = "a request does nothing until it is acquired or run"]
 #[derive(Debug, Clone)]
 pub struct LockRequest {
-    manager: LockManager,
-    keys: Keys,
-    options: CallOptions,
+    pub(crate) manager: LockManager,
+    pub(crate) keys: Keys,
+    pub(crate) options: CallOptions,
     /// Only periodic jobs take it.
     pub(crate) attempts: Option<u32>,
     #[cfg(feature = "once")]
-    fingerprint: Option<Fingerprint>,
+    pub(crate) fingerprint: Option<Fingerprint>,
 }
 
 impl LockManager {
@@ -200,20 +194,7 @@ impl LockRequest {
         self
     }
 
-    /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an
-    /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
-    /// call with a different fingerprint gets [`LockError::ResultMismatch`]. If the call or the
-    /// result has none, nothing is compared, so a deploy can add a fingerprint.
-    ///
-    /// Only `run_once` supports this option. The other methods that acquire the lock return
-    /// [`LockError::InvalidOption`].
-    #[cfg(feature = "once")]
-    pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
-        self.fingerprint = Some(fingerprint(&request));
-        self
-    }
-
-    fn refuse_attempts(&self) -> Result<(), LockError> {
+    pub(crate) fn refuse_attempts(&self) -> Result<(), LockError> {
         let reason = "it only applies to `every` and `cron`; remove it, and use `wait` to retry an acquire";
         let refuse = |_| Err(LockError::invalid_option(Some(self.keys.first()), "attempts", reason));
         self.attempts.map_or(Ok(()), refuse)
@@ -294,92 +275,5 @@ impl LockRequest {
         let (manager, keys, options) = self.without_result()?;
         let handle = manager.acquire(keys, &options).await?;
         run::run(handle, options.on_lost, body).await
-    }
-
-    /// Runs `body` like [`run`](Self::run), unless a call for this key succeeded within the last
-    /// `result_ttl`. In that case, returns the cached result without running `body`.
-    ///
-    /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
-    /// depends on.
-    ///
-    /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
-    /// [`LockManager::forget`] removes it earlier. After an `Err`, a panic, a lost lease or a
-    /// crash, nothing is cached, so the next call runs its body. If a call is already waiting, it
-    /// runs its body immediately.
-    ///
-    /// The lock is held until the result is stored. If storing does not succeed within the lock's
-    /// ttl, a warning is logged, and the next call runs its body again.
-    ///
-    /// Requires the feature `once`. Not supported with Redlock.
-    ///
-    /// ```
-    /// # async fn close_books() -> Result<u64, std::io::Error> { Ok(1) }
-    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
-    /// use std::time::Duration;
-    ///
-    /// // Every replica calls this each night, but `close_books` succeeds only once for each date.
-    /// let three_days = Duration::from_secs(3 * 24 * 60 * 60);
-    /// let rows = locks.lock("nightly:2026-12-22").wait_forever().run_once(three_days, close_books()).await??;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - Any error of [`run`](Self::run).
-    /// - [`LockError::ResultMismatch`] if the cached result has a different fingerprint.
-    /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value
-    ///   could not be serialized.
-    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits)
-    ///   above 1, [`reentrant`](Self::reentrant) or several keys.
-    ///
-    /// The inner `Result` is the output of `body`.
-    ///
-    /// # Cancel safety
-    ///
-    /// The same as for [`run`](Self::run). Once `body` has returned `Ok`, its result is stored even
-    /// if the future is dropped.
-    #[cfg(feature = "once")]
-    pub async fn run_once<T, E>(
-        self,
-        result_ttl: Duration,
-        body: impl Future<Output = Result<T, E>>,
-    ) -> Result<Result<T, E>, LockError>
-    where
-        T: serde::Serialize + serde::de::DeserializeOwned,
-    {
-        self.keys.check()?;
-        self.refuse_attempts()?;
-        let options = &self.options;
-        let key = self.keys.first().clone();
-        let contradicts = [
-            ("shared", options.shared),
-            ("permits", options.permits > Some(1)),
-            ("reentrant", options.reentrant),
-            ("lock_all", self.keys.are_several()),
-        ];
-        if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
-            let reason = format!(
-                "`run_once` needs an exclusive lock on a single key, and cannot share an outer call's lease; remove `{option}`, or do not use `run_once`"
-            );
-            return Err(LockError::invalid_option(Some(&key), option, reason));
-        }
-        let result_codec = result_codec::<Result<T, E>, T>();
-        let spec = ResultSpec {
-            function: None,
-            request: Some(options.site.function),
-            fingerprint: self.fingerprint,
-            ttl: result_ttl,
-            read_back: result_codec.read_back,
-        };
-        // Declared before the body, so that the body is dropped before the lock is released.
-        let (mut handle, read) = (None, result_codec.read);
-        let outcome = self
-            .manager
-            .run_once(key, options, (spec, result_codec), &mut handle, pin!(body))
-            .await;
-        let lease = handle.as_ref().map(|handle| handle.lease().clone());
-        let ended = run::end(handle, outcome?).await;
-        ended.or_else(|lost| lease.and_then(|lease| committed(&lease, read)).ok_or(lost))
     }
 }

@@ -11,8 +11,8 @@ use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::release;
-use crate::mutex::Mutex;
 use crate::options::Caller;
+use crate::sync::Mutex;
 
 const OPENS_AFTER: Duration = Duration::from_secs(5);
 /// Probes start before the breaker opens, because the calls may all have needed one dead node.

@@ -9,7 +9,7 @@ use super::request::Request;
 use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// Locked by the one request for a key that accepts a result of any size. Holds the last result
 /// that such a request got, and when it was sent.

@@ -15,8 +15,8 @@ use crate::backend::{Capabilities, Claim};
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::key::Key;
-use crate::mutex::Mutex;
 use crate::options::{LockMode, ResolvedOptions};
+use crate::sync::Mutex;
 
 /// Numbers the calls in the order of their arrival.
 pub(super) type CallId = u64;

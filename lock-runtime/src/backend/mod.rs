@@ -18,7 +18,6 @@ mod error;
 pub(crate) mod job_store;
 pub(crate) mod memory;
 pub(crate) mod net;
-mod notifier;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 #[cfg(feature = "redis")]
@@ -30,6 +29,7 @@ mod schedule_store;
 pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
+mod wake_subscribers;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -16,7 +16,7 @@ use super::{
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::background::thread_exit;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// How long a caller waits for the result of its release. It waits longer if the server is known to
 /// be slow.

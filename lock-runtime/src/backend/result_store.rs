@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{AfterRelease, BackendFuture, Claim};
-use crate::cached_result::NewResult;
+use crate::once::record::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
     /// Caches the result of a call, and releases the lock if `release` is `Some`. Returns true if

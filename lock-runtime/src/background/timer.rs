@@ -8,7 +8,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;

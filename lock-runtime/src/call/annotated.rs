@@ -13,9 +13,9 @@ use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, BodyEnd, LossWatch};
-#[cfg(feature = "once")]
-use crate::manager::run_once::{ReadResult, committed};
 use crate::manager::{LockManager, PendingAcquire, Precondition};
+#[cfg(feature = "once")]
+use crate::once::record::ReadResult;
 use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
@@ -26,7 +26,7 @@ pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
     /// Set once the lock is granted. Dropping it releases the lock.
-    pub(super) handle: Option<LeaseHandle>,
+    pub(crate) handle: Option<LeaseHandle>,
     phase: CallPhase<R>,
 }
 
@@ -291,7 +291,7 @@ impl<R> Call<R> {
 
     /// Like [`take_key`](Self::take_key), for a call with `once` whose results `read` decodes.
     #[cfg(feature = "once")]
-    pub(super) fn start_once(&mut self, read: ReadResult<R>) -> Result<(Key, LockManager), LockError> {
+    pub(crate) fn start_once(&mut self, read: ReadResult<R>) -> Result<(Key, LockManager), LockError> {
         self.take_key().inspect(|_| self.phase = CallPhase::Once(read))
     }
 
@@ -427,7 +427,9 @@ impl<R> Call<R> {
         match (&outcome, &self.phase, &self.handle) {
             #[cfg(feature = "once")]
             (BodyOutcome::Lost { .. }, CallPhase::Once(read), Some(handle)) => {
-                committed(handle.lease(), *read).map_or(outcome, BodyOutcome::Finished)
+                let result = handle.lease().inner().result.get();
+                let committed = result.and_then(|result| result.read_committed(*read));
+                committed.map_or(outcome, BodyOutcome::Finished)
             }
             _ => outcome,
         }

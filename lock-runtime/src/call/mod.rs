@@ -4,6 +4,4 @@
 pub(crate) mod annotated;
 pub(crate) mod key_list;
 pub(crate) mod key_template;
-#[cfg(feature = "once")]
-pub(crate) mod once;
 pub(crate) mod return_type;

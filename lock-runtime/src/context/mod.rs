@@ -19,8 +19,8 @@ use crate::context::warnings::Warnings;
 use crate::error::LockError;
 use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
-use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions, StoppedBy};
+use crate::sync::Mutex;
 use crate::telemetry::{self, Telemetry};
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
@@ -53,7 +53,7 @@ pub(crate) struct ManagerContext {
     /// Whether every call waits for the reply to its release.
     pub(crate) wait_for_release: bool,
     #[cfg(feature = "queue")]
-    pub(crate) queue: crate::queue_settings::QueueSettings,
+    pub(crate) queue: crate::job_settings::JobSettings,
     pub(crate) outage: Outage,
     pub(crate) warnings: Warnings,
     pub(crate) late_renewals: Mutex<LogThrottle>,
@@ -81,7 +81,7 @@ impl ManagerContext {
             hand_off: true,
             wait_for_release: false,
             #[cfg(feature = "queue")]
-            queue: crate::queue_settings::QueueSettings::default(),
+            queue: crate::job_settings::JobSettings::default(),
             tasks: capabilities.releases.tasks().clone(),
             capabilities,
             backend,

@@ -12,7 +12,7 @@ use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::ManagerContext;
 use crate::key::Key;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 use crate::telemetry::{Telemetry, millis, shown};
 
 /// Acquires must keep failing for this long before an outage is reported. A brief failure is

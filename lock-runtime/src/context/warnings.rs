@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::background::clock::{BootInstant, Clock};
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// How many warnings of one kind may be logged at once.
 const BURST: u32 = 3;

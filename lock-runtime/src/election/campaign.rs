@@ -17,9 +17,9 @@ use crate::fence::Fence;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::PendingRelease;
-use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller};
 use crate::request::LockRequest;
+use crate::sync::Mutex;
 
 impl LockRequest {
     /// Leader election: campaigns for the lock in the background, and returns at once. Use it if

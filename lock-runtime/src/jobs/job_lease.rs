@@ -18,7 +18,7 @@ use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::join_all::join_all;
 use crate::error::LockError;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
 

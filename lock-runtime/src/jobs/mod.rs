@@ -4,18 +4,18 @@
 //! A [`Worker`] runs them, and a [`Queue`] lists, cancels and retries them.
 //! [`guide::jobs`](crate::guide::jobs) has a complete example.
 
-mod admin;
 mod arguments;
+mod attempt;
 mod enqueue;
 mod job;
-mod job_call;
 mod job_lease;
-mod job_run;
 mod payload;
 #[cfg(feature = "postgres")]
 mod prepared_job;
+mod queue;
 mod registry;
 mod return_type;
+mod run_or_enqueue;
 mod store_client;
 mod telemetry;
 mod ticket;
@@ -25,15 +25,15 @@ mod worker_state;
 #[cfg(test)]
 mod tests;
 
-pub use self::admin::Queue;
 pub use self::job::{FailureReason, Job, JobOutcome};
 #[cfg(feature = "postgres")]
 pub use self::prepared_job::PreparedJob;
+pub use self::queue::Queue;
 pub use self::return_type::{Outcome, Queued};
 pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
 pub use crate::backend::job_store::{Cancellation, JobState, QueueCounts};
-pub use crate::queue_settings::TracePropagation;
+pub use crate::job_settings::TracePropagation;
 
 /// The items that the macro's generated code uses for `on_conflict = "queue"`.
 #[doc(hidden)]
@@ -41,11 +41,11 @@ pub mod private {
     pub use linkme;
 
     pub use super::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
-    pub use super::job_call::{Entered, JobCall};
-    pub use super::job_run::{JobRun, Shown, ShownResult};
+    pub use super::attempt::{JobRun, Shown, ShownResult};
     pub use super::registry::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
     };
     pub use super::return_type::{FallibleOrQueued, QueueReturns, Queueable, returns_or_queues, returns_or_queues_by};
+    pub use super::run_or_enqueue::{Entered, JobCall};
     pub use crate::__submit as submit;
 }

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use super::arguments::{Stored, Unreadable};
-use super::job_run::JobRun;
+use super::attempt::JobRun;
 use super::worker_state::WorkerState;
 use crate::error::LockError;
 

@@ -219,7 +219,7 @@ pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingR
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
-    result: &crate::cached_result::NewResult,
+    result: &crate::once::record::NewResult,
     must_release: bool,
     background: &Arc<crate::background::runtime::BackgroundRuntime>,
 ) -> Result<bool, BackendError> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::key::Keys;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(crate) struct ReleasesInFlight(Mutex<State>);

@@ -3,8 +3,6 @@
 pub(crate) mod holder_stream;
 #[cfg(test)]
 pub(crate) mod mock_backend;
-#[cfg(feature = "once")]
-pub(crate) mod run_once;
 pub(crate) mod thread_default;
 
 use std::borrow::Cow;
@@ -37,9 +35,9 @@ use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
-use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions};
 use crate::shield::scope;
+use crate::sync::Mutex;
 use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
 
@@ -282,7 +280,7 @@ impl LockManager {
 
     /// Validates a call, and adds the namespace to its keys. Returns `Break` if the call joins the
     /// lease of an enclosing body.
-    fn resolve(
+    pub(crate) fn resolve(
         &self,
         keys: &mut Keys,
         options: &CallOptions,
@@ -353,7 +351,7 @@ impl ManagerInner {
     }
 
     /// Acquires the locks of a call that has been validated, and records its metrics.
-    async fn acquire(
+    pub(crate) async fn acquire(
         &self,
         keys: &Keys,
         options: &ResolvedOptions,

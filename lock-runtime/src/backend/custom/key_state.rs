@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::{Notify, watch};
 
-use super::turn::Turn;
-use crate::backend::notifier::Notifier;
-use crate::mutex::Mutex;
+use super::fairness::Turn;
+use crate::backend::wake_subscribers::Notifier;
+use crate::sync::Mutex;
 
 /// The keys that have a request, a release, a waiter or a recent grant.
 #[derive(Clone, Default)]

@@ -8,10 +8,10 @@
 
 mod acquire;
 mod client;
+mod fairness;
 mod key_state;
 mod release;
 mod thread;
-mod turn;
 mod watch;
 
 use std::collections::VecDeque;
@@ -26,9 +26,9 @@ use self::client::{Client, failed};
 use self::key_state::{KeyState, KeyStates};
 use self::release::Release;
 use self::thread::StoreThread;
-use super::notifier::Notifier;
 use super::release_retries::ReleaseRetries;
 use super::settings::BackendSettings;
+use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
     Claim, HeldLock, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
@@ -37,8 +37,8 @@ use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::holder::token_of;
-use crate::mutex::Mutex;
 use crate::store::{LockRecord, Ownership, StoreError};
+use crate::sync::Mutex;
 
 /// Limits the acquires in flight, so that a burst cannot delay renewals for long in a store that
 /// serves one request at a time.

@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The threads of dropped managers, kept for reuse instead of being stopped. A store may have
 /// opened connections on such a thread and left them in the application's connection pool. Stopping

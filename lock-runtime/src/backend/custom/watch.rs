@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::client::{failed, panicked};
 use super::key_state::KeyState;
 use super::{CustomBackend, Shared};
-use crate::backend::notifier::NotifierSubscription;
+use crate::backend::wake_subscribers::NotifierSubscription;
 use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Notification, Subscription};
 use crate::background::clock::Clock;
 use crate::telemetry;

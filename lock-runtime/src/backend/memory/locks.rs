@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
-use super::origin::Origin;
-use crate::backend::notifier::{Notifier, NotifierSubscription};
+use super::unix_time::Origin;
+use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Record, RecordKind, Refusal, Release, Released,
     Renewed, Successor,
@@ -18,8 +18,8 @@ use crate::backend::{
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
-use crate::mutex::Mutex;
 use crate::options::LockMode;
+use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(crate) struct LockTable {

@@ -4,8 +4,8 @@
 #[cfg(feature = "queue")]
 mod jobs;
 mod locks;
-mod origin;
 mod schedule_store;
+mod unix_time;
 
 use std::collections::HashMap;
 use std::ops::Bound;
@@ -20,7 +20,7 @@ use crate::backend::{
     Release, Released, Renewals, SubscribeTo, Subscription, renewed_together,
 };
 use crate::background::clock::Clock;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The backend for `memory://` URLs. It does no I/O, so its futures are always ready.
 pub(crate) struct MemoryBackend {
@@ -181,7 +181,7 @@ impl crate::backend::ResultStore for MemoryBackend {
     fn store<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a crate::cached_result::NewResult,
+        result: &'a crate::once::record::NewResult,
         release: Option<crate::backend::AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::BoxFuture;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an answer is reused. This protects the callback's service in an outage. Unless a server

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::unconstrained;
 
 use super::stream::Stream;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The writes of one connection.
 #[derive(Default)]

@@ -16,13 +16,13 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::batch::{Batch, Encoded};
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{no_reply, row_is_locked, unreadable_reply};
 use super::json;
 use super::lock_requests::Request;
 use super::schema;
+use super::statements::{Batch, Encoded};
 use super::subscriptions::Subscriptions;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};

@@ -11,9 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{CancelToken, Client};
 
-use super::encryption::Handshake;
 use super::endpoint::Endpoint;
 use super::error::classify;
+use super::ssl_mode::Handshake;
 use crate::backend::net::stream::Stream;
 use crate::backend::{BackendFuture, BackendResult};
 

@@ -15,10 +15,10 @@ use tokio_postgres::types::{FromSqlOwned, Type};
 use tokio_postgres::{AsyncMessage, Client, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::batch::{Batch, STATEMENTS};
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply};
+use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;

@@ -13,10 +13,10 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::TlsStream;
 use tokio_postgres::{Client, Config, Connection};
 
-use super::encryption::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use super::error::{classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
+use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use crate::backend::net::credentials::{Credentials, Login};
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;

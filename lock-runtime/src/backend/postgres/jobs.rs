@@ -9,10 +9,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use uuid::Uuid;
 
 use super::Database;
-use super::batch::Encoded;
 use super::error::unreadable_reply;
 use super::job_requests::{Counts, Envelope, Found, Job, Leased, Request};
 use super::json::millis;
+use super::statements::Encoded;
 use crate::backend::BackendFuture;
 #[cfg(feature = "__admin")]
 use crate::backend::job_store::GroupPage;

@@ -1,10 +1,8 @@
 //! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
 
-mod batch;
 mod batcher;
 mod cancel;
 mod connection;
-mod encryption;
 mod endpoint;
 mod error;
 #[cfg(feature = "queue")]
@@ -19,6 +17,8 @@ mod password_file;
 pub(crate) mod schema;
 #[cfg(feature = "sqlx")]
 pub(crate) mod sqlx_pool;
+mod ssl_mode;
+mod statements;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,10 +32,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::batch::Encoded;
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
+use self::statements::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::net::credentials::Credentials;
 use crate::backend::release_retries::ReleaseRetries;
@@ -50,8 +50,8 @@ use crate::backend::{
 use crate::backend::{AllNamespaces, Search, SearchPage};
 use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
-use crate::cached_result::NewResult;
 use crate::error::LockError;
+use crate::once::record::NewResult;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.

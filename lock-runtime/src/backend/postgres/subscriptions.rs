@@ -9,11 +9,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::json;
-use crate::backend::notifier::{Notifier, NotifierSubscription};
+use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{BoxFuture, Notification, SubscribeTo, Subscription};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// How often workers poll. They must, because jobs enqueued in a user's transaction send no
 /// notification.

@@ -11,7 +11,7 @@ use crate::backend::{
     Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, Renewed, ResultStore,
 };
 use crate::background::runtime::Deadline;
-use crate::cached_result::NewResult;
+use crate::once::record::NewResult;
 
 impl ResultStore for RedisBackend {
     fn store<'a>(

@@ -19,10 +19,10 @@ use uuid::Uuid;
 
 use super::client::endpoint::ServerLocator;
 use super::reply::grant_message;
-use crate::backend::notifier::{Notifier, NotifierSubscription};
+use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
 use crate::background::runtime::RuntimeRef;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The initial delay before a reconnect. It doubles after each failed or short-lived connection.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tracing::{Instrument, Span};
 
+use super::super::attempt::{JobRun, RunReport};
 use super::super::job::FailureReason;
 use super::super::job_lease::JobLease;
-use super::super::job_run::{JobRun, RunReport};
 use super::super::payload::{Payload, Undecodable};
 use super::super::registry::Functions;
 use super::super::telemetry;
@@ -21,7 +21,7 @@ use crate::backend::job_store::{
 };
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// A job that waits for its lock starts early when the worker sees that the lock is free. If
 /// another caller takes the lock first, the worker waits a random time in this range before it

@@ -14,7 +14,7 @@ use crate::backend::job_store::{FindReply, JobState};
 use crate::backend::{BackendErrorKind, BackendResult, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The maximum number of locks that a worker watches for a release. Jobs for other locks wait for
 /// their next scheduled attempt.

@@ -27,7 +27,7 @@ use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
 /// other requests during a poll. The Redis backend enforces the same limit.

@@ -21,9 +21,9 @@ use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
-use crate::mutex::Mutex;
 use crate::options::{LeaseOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
+use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldMetrics;
 
@@ -67,7 +67,7 @@ pub(crate) struct LeaseInner {
     /// Holds the body's result until it is cached. A call with `once` sets this field before its
     /// body starts.
     #[cfg(feature = "once")]
-    pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
+    pub(crate) result: OnceLock<Box<crate::once::record::PendingResult>>,
     /// The timer that renews this lease, and the lease's entry there.
     pub(crate) timer: OnceLock<(Weak<Timer<Arc<LeaseInner>>>, TimerKey)>,
     signals: OnceLock<Box<Signals>>,

@@ -7,8 +7,8 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::subject::{LONG_TTL, Subject, Verdict, ensure, ensure_larger, expect, new_token};
-use crate::mutex::Mutex;
 use crate::store::{LockStore, Ownership};
+use crate::sync::Mutex;
 
 /// How long each test repeats its race.
 const DURATION: Duration = Duration::from_secs(3);

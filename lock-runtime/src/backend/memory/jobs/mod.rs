@@ -21,11 +21,11 @@ use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
 use crate::backend::memory::locks::LockTable;
-use crate::backend::memory::origin::Origin;
 use crate::backend::memory::ready;
+use crate::backend::memory::unix_time::Origin;
 use crate::background::clock::Clock;
 use crate::key::RESERVED_PREFIX;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 use crate::telemetry::millis;
 
 pub(super) struct MemoryJobStore {

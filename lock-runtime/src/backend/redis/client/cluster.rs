@@ -21,7 +21,7 @@ use super::reply::{self, field};
 use super::script::ScriptCall;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);

@@ -28,7 +28,7 @@ use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIME
 use crate::background::clock::BootInstant;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// How long a new connection waits for the replies to `ServerLocator::check_server` and HELLO.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);

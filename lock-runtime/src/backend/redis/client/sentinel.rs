@@ -25,7 +25,7 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, invalid};
 use crate::background::runtime::boxed;
 use crate::error::LockError;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// When looking up the master, how long to wait for the remaining sentinels after the first one has
 /// replied.

@@ -8,10 +8,10 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::fan_out::FanOut;
 use super::no_majority;
-use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::{GrantedVotes, VoteCount, VoteResult};
 use super::server_requests::{Raise, Vote, raise_fence_script, vote_script};
 use super::servers::QuorumServers;
+use super::votes_in_flight::{PendingClaim, VoteRequest};
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::script::ScriptCall;

@@ -60,7 +60,6 @@ mod acquire;
 mod admin;
 mod fan_out;
 mod fence_proposer;
-mod pending_claim;
 mod quorum;
 mod release;
 mod renew;
@@ -68,6 +67,7 @@ mod restart_guard;
 mod server_requests;
 mod servers;
 mod subscription;
+mod votes_in_flight;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,12 +79,12 @@ use self::fence_proposer::FenceProposals;
 use self::restart_guard::RestartGuard;
 use self::servers::{Health, QuorumServers};
 use self::subscription::QuorumSubscription;
-use crate::backend::notifier::Notifier;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::endpoint;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
+use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{
     AcquireRequest, Acquired, Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture, Capabilities,
     Claim, Release, Released, Renewals, SubscribeTo, Subscription, invalid, renewed_together,

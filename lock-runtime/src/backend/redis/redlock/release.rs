@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::fan_out::FanOut;
 use super::no_majority;
-use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::ReleaseCount;
 use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
+use super::votes_in_flight::{PendingClaim, VoteRequest};
 use crate::backend::redis::release::Wake;
 use crate::backend::release_retries::{LateRequest, SendRelease};
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};

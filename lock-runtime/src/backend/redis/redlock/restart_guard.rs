@@ -31,7 +31,7 @@ use crate::backend::redis::server_check::ServerInfo;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::join_all::join_all;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// How far a proposed fencing token may be ahead of a server's time, in microseconds. Must match
 /// the limit in `acquire_vote.lua`.

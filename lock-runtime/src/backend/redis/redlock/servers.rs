@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::fence_proposer::FenceProposals;
-use super::pending_claim::PendingClaim;
 use super::restart_guard::RestartGuard;
+use super::votes_in_flight::PendingClaim;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendErrorKind, BackendResult, Claim, runtime_ended};
@@ -17,7 +17,7 @@ use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::key::Key;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 pub(super) struct QuorumServers {
     pub(super) members: Vec<RedisBackend>,

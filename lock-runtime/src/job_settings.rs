@@ -6,14 +6,14 @@ use std::sync::Arc;
 use tracing::Span;
 
 #[derive(Clone)]
-pub(crate) struct QueueSettings {
+pub(crate) struct JobSettings {
     pub(crate) max_payload_bytes: usize,
     /// The maximum number of jobs in the queue, not counting dead letters.
     pub(crate) max_jobs: u64,
     pub(crate) propagation: Option<Arc<dyn TracePropagation>>,
 }
 
-impl Default for QueueSettings {
+impl Default for JobSettings {
     fn default() -> Self {
         Self {
             max_payload_bytes: 1024 * 1024,

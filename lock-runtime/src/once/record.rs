@@ -18,8 +18,11 @@ use tokio_util::sync::CancellationToken;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
 use crate::error::LockError;
 use crate::key::Key;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 use crate::telemetry::millis;
+
+/// Decodes a cached value as the return type `R`.
+pub(crate) type ReadResult<R> = fn(&str) -> Result<R, EncodingError>;
 
 /// The SHA-256 hash of the user's `fingerprint = …` value, in hexadecimal.
 #[derive(Debug, Clone)]
@@ -167,6 +170,12 @@ impl PendingResult {
             committed: OnceLock::new(),
             released: CancellationToken::new(),
         }
+    }
+
+    /// Returns the result that the body has committed in a tied transaction, if it has.
+    pub(crate) fn read_committed<R>(&self, read: ReadResult<R>) -> Option<R> {
+        // The value was decoded once before the commit, so this does not fail.
+        read(self.committed.get()?.get()).ok()
     }
 
     pub(crate) fn set(&self, value: Result<&RawValue, &str>) {

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use super::arguments::Arguments;
+use super::attempt::{JobRun, RunReport};
 use super::enqueue;
-use super::job_run::{JobRun, RunReport};
 #[cfg(feature = "postgres")]
 use super::prepared_job::{self, PreparedJob};
 use super::registry::Function;

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::backend::redis::client::connection::Connection;
 use crate::fence::Fence;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 /// For each server that has granted the lock, an upper bound of its fencing token counter just
 /// before that.

@@ -2,7 +2,7 @@
 //!
 //! A worker calls the annotated function, not just its body, so that the function's other
 //! attributes apply. The worker passes the [`JobRun`] to the function's
-//! [`JobCall`](super::job_call::JobCall) in a task-local.
+//! [`JobCall`](super::run_or_enqueue::JobCall) in a task-local.
 //!
 //! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
 //! before any user code runs.
@@ -23,7 +23,7 @@ use super::registry::Function;
 use super::worker_state::WorkerState;
 use crate::error::{LockError, LostReason, with_sources};
 use crate::manager::LockManager;
-use crate::mutex::Mutex;
+use crate::sync::Mutex;
 
 tokio::task_local! {
     /// Passes a `JobRun` from the worker to the `JobCall` that the annotated function creates.

@@ -1,5 +1,9 @@
 //! Cached results (`once`): a call that succeeded does not run again until its result expires.
 
+pub(crate) mod attribute;
+pub(crate) mod record;
+mod request;
+
 use std::future::Future;
 use std::ops::ControlFlow::Continue;
 use std::pin::Pin;
@@ -10,14 +14,13 @@ use serde_json::value::RawValue;
 
 use crate::acquire::Acquisition;
 use crate::backend::RecordKind;
-use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::run_while_held;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
+use crate::once::record::{PendingResult, ReadResult, ResultSpec};
 use crate::options::{CallOptions, MAX_DURATION};
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
@@ -28,14 +31,6 @@ pub struct ResultCodec<R> {
     pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
     pub(crate) read: ReadResult<R>,
     pub(crate) read_back: ReadBack,
-}
-
-pub(crate) type ReadResult<R> = fn(&str) -> Result<R, EncodingError>;
-
-/// Returns the result that the body has committed in a tied transaction, if it has.
-pub(crate) fn committed<R>(lease: &Lease, read: ReadResult<R>) -> Option<R> {
-    // The value was decoded once before the commit, so this does not fail.
-    read(lease.inner().result.get()?.committed.get()?.get()).ok()
 }
 
 impl LockManager {

@@ -8,11 +8,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use crate::cached_result::{Fingerprint, Function, ResultSpec};
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, Value};
-use crate::manager::run_once::ResultCodec;
+use crate::once::ResultCodec;
+use crate::once::record::{Fingerprint, Function, ResultSpec};
 
 /// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this;
 /// the trait exists for its error message.
