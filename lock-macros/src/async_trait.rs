@@ -2,38 +2,12 @@
 //! the trait, so it expands before `#[distributed_lock]` on a method. By then the method is a plain
 //! `fn` that returns a boxed future, and the lock must be acquired inside that future.
 
-use crate::item::{Body, Form};
+use crate::body::{Body, BoxedBlock, Form};
 use crate::params::{Param, ParamKind};
 use crate::patterns::bindings;
-use crate::tokens::replace_content;
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
-use quote::quote;
 use syn::parse::Parser;
 use syn::{GenericArgument, Pat, Path, PathArguments, ReturnType, Signature, Type, TypeParamBound};
-
-/// The method body that `#[async_trait]` generates: `Box::pin(async move { statements })`.
-pub(crate) struct BoxedBlock {
-    /// `Box::pin`
-    box_pin: TokenStream,
-    /// The parentheses after `Box::pin`, with their content.
-    argument: Group,
-    /// `async move`
-    async_move: TokenStream,
-    /// `{ statements }`
-    block: Group,
-}
-
-impl BoxedBlock {
-    /// Rebuilds the method body with new statements: `Box::pin(async move { wrapped })`.
-    pub(crate) fn with_statements(&self, wrapped: TokenStream) -> TokenStream {
-        let Self {
-            box_pin, async_move, ..
-        } = self;
-        let block = replace_content(&self.block, wrapped);
-        let argument = replace_content(&self.argument, quote!(#async_move #block));
-        quote!(#box_pin #argument)
-    }
-}
 
 /// Returns true if `#[async_trait]` has rewritten the function.
 pub(crate) fn is_rewritten(sig: &Signature) -> bool {

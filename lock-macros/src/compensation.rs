@@ -2,8 +2,9 @@
 
 use crate::error::Errors;
 use crate::item::Item;
-use crate::params::{Passing, plain};
+use crate::params::Passing;
 use crate::plan::Compensation;
+use crate::syntax::plain;
 use crate::tokens::replace_content;
 use crate::used_variables;
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};

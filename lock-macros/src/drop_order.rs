@@ -3,6 +3,7 @@
 use crate::item::Item;
 use crate::params::{Param, ParamKind};
 use crate::patterns;
+use crate::syntax::{is_inert, is_lint_level};
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 use syn::punctuated::Punctuated;
@@ -67,36 +68,6 @@ fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed
-}
-
-fn is_lint_level(attr: &Attribute) -> bool {
-    ["allow", "warn", "deny", "forbid", "expect"]
-        .iter()
-        .any(|level| attr.path().is_ident(level))
-}
-
-/// Returns true if `attr` is certainly not a macro, such as `#[inline]` or `#[rustfmt::skip]`. Any
-/// other attribute may be a macro that reads the signature.
-pub(crate) fn is_inert(attr: &Attribute) -> bool {
-    const INERT: [&str; 10] = [
-        "doc",
-        "cfg",
-        "must_use",
-        "deprecated",
-        "inline",
-        "cold",
-        "track_caller",
-        "no_mangle",
-        "export_name",
-        "target_feature",
-    ];
-    let path = attr.path();
-    match path.segments.first() {
-        Some(first) if path.segments.len() > 1 => {
-            first.ident == "clippy" || first.ident == "rustfmt" || first.ident == "rustdoc"
-        }
-        _ => is_lint_level(attr) || INERT.iter().any(|name| path.is_ident(name)),
-    }
 }
 
 pub(crate) fn has_patterns(item: &Item) -> bool {

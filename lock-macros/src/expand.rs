@@ -5,11 +5,12 @@
 //! All generated names have the span `Span::mixed_site()`, so that they cannot conflict with the
 //! user's names. All paths are absolute, so that they work even if the user shadows a name.
 
-use crate::item::{Form, Item};
+use crate::body::Form;
+use crate::item::Item;
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_through};
-use crate::params::plain;
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
-use crate::tokens::{Private, constant, group, located, mixed, mixed_site, replace_content};
+use crate::syntax::plain;
+use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site, replace_content};
 use crate::{drop_order, erased_return_type, queue_expand};
 use proc_macro2::{Delimiter, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
@@ -537,7 +538,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Key::Expression(_) | Key::List(_) => None,
     });
     let name = templates.collect::<Vec<_>>().join(" + ");
-    let path = function_path(item);
+    let path = function_path(&item.sig.ident);
     // Only literal durations go into the constant. `set_durations` sets the others at run time.
     let duration_setter = |name: &str, time: Option<&Time>| {
         let name = mixed(name);
@@ -584,10 +585,4 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     ];
     let setters = setters.into_iter().flatten();
     quote_spanned!(mixed_site()=> &const { #private::CallOptions::#constructor().site(#name, #path) #(.#setters)* })
-}
-
-/// Generates the function's full path, such as `concat!(module_path!(), "::", "ship")`.
-pub(crate) fn function_path(item: &Item) -> TokenStream {
-    let name = plain(&item.sig.ident);
-    quote_spanned!(mixed_site()=> ::core::concat!(::core::module_path!(), "::", #name))
 }

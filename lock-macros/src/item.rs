@@ -3,12 +3,14 @@
 //! get errors too.
 
 use crate::async_trait;
+use crate::body::{Body, Form};
 use crate::error::Errors;
 use crate::param_attributes;
 use crate::params::{self, Param};
+use crate::syntax::{head, plain, without_group};
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use syn::parse::{ParseStream, Parser};
-use syn::{Attribute, Ident, ReturnType, Signature, Type, Visibility};
+use syn::{Attribute, Ident, ReturnType, Signature, Visibility};
 
 pub(crate) struct Item {
     pub(crate) attrs: Vec<Attribute>,
@@ -28,23 +30,8 @@ impl Item {
 
     /// Returns true if a parameter binds `name`, which is written without `r#`.
     pub(crate) fn binds(&self, name: &str) -> bool {
-        self.bindings().any(|binding| params::plain(binding) == name)
+        self.bindings().any(|binding| plain(binding) == name)
     }
-}
-
-/// The user's statements, and the function's return type.
-pub(crate) struct Body {
-    pub(crate) statements: TokenStream,
-    /// `None` if the function has no return type, which means `()`.
-    pub(crate) output: Option<Type>,
-    pub(crate) form: Form,
-}
-
-pub(crate) enum Form {
-    AsyncFn,
-    /// A method that `#[async_trait]` has rewritten to `fn f(..) -> Pin<Box<dyn Future<..>>> {
-    /// Box::pin(async move { .. }) }`
-    AsyncTrait(async_trait::BoxedBlock),
 }
 
 /// Parses the annotated function. If the attribute does not support it, adds an error and returns
@@ -101,12 +88,6 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     })
 }
 
-/// Parses a function's attributes, visibility and signature. Also returns the remaining tokens.
-pub(crate) fn head(input: ParseStream<'_>) -> syn::Result<(Vec<Attribute>, Visibility, Signature, TokenStream)> {
-    let attrs = input.call(Attribute::parse_outer)?;
-    Ok((attrs, input.parse()?, input.parse()?, input.parse()?))
-}
-
 fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: &mut Errors) {
     if let Some(constness) = &sig.constness {
         errors.at(
@@ -151,16 +132,6 @@ fn body_group(rest: TokenStream) -> Option<Group> {
             _ => None,
         },
         _ => None,
-    }
-}
-
-/// Removes the invisible group that `macro_rules!` puts around an `$item:item` argument. Other
-/// tokens are returned unchanged.
-pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
-    let mut trees = tokens.clone().into_iter();
-    match (trees.next(), trees.next()) {
-        (Some(TokenTree::Group(group)), None) if group.delimiter() == Delimiter::None => without_group(group.stream()),
-        _ => tokens,
     }
 }
 

@@ -16,6 +16,7 @@
 
 mod args;
 mod async_trait;
+mod body;
 mod borrowed_types;
 mod check;
 mod compensation;
@@ -35,6 +36,7 @@ mod plan;
 mod queue_check;
 mod queue_expand;
 mod suggest;
+mod syntax;
 mod template;
 mod tokens;
 mod used_variables;

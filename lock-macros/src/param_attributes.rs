@@ -2,8 +2,8 @@
 //! parameters, so the macro always removes them from the signature, even when it reports an error.
 
 use crate::error::Errors;
-use crate::item::{head, without_group};
 use crate::plan::Missing;
+use crate::syntax::{head, without_group};
 use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
 use syn::meta::ParseNestedMeta;

@@ -3,10 +3,10 @@
 
 use crate::borrowed_types::ungrouped;
 use crate::param_attributes::QueueAttributes;
-use crate::{drop_order, patterns, used_variables};
+use crate::syntax::is_inert;
+use crate::{patterns, used_variables};
 use proc_macro2::Span;
 use quote::{ToTokens, format_ident};
-use syn::ext::IdentExt;
 use syn::{Attribute, FnArg, Ident, Pat, ReceiverKind, Signature, Type};
 
 pub(crate) struct Param {
@@ -79,15 +79,10 @@ impl Param {
     }
 }
 
-/// Returns the name without `r#`.
-pub(crate) fn plain(name: &Ident) -> String {
-    name.unraw().to_string()
-}
-
 /// Analyses all parameters. `attrs` are the attributes of the function.
 pub(crate) fn parse(sig: &Signature, queue_attrs: Vec<QueueAttributes>, attrs: &[Attribute]) -> Vec<Param> {
-    let has_other_macros = !attrs.iter().all(drop_order::is_inert);
-    let macros = attrs.iter().filter(|attr| !drop_order::is_inert(attr));
+    let has_other_macros = !attrs.iter().all(is_inert);
+    let macros = attrs.iter().filter(|attr| !is_inert(attr));
     let used: Vec<Ident> = macros
         .flat_map(|attr| used_variables::find(attr.meta.to_token_stream()))
         .collect();

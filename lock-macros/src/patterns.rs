@@ -1,6 +1,6 @@
 //! Parameters with a pattern in the signature, such as `Path(id): Path<u64>`.
 
-use crate::params;
+use crate::syntax::plain;
 use proc_macro2::Span;
 use quote::format_ident;
 use syn::{Ident, Pat, parse_quote_spanned};
@@ -36,7 +36,7 @@ fn collect(pat: &Pat, names: &mut Vec<Ident>) {
 /// Returns true if `name` starts with an uppercase letter. In a pattern, such a name is probably a
 /// unit struct or a constant, not a new variable.
 fn may_be_constant(name: &Ident) -> bool {
-    params::plain(name).starts_with(char::is_uppercase)
+    plain(name).starts_with(char::is_uppercase)
 }
 
 /// Replaces each `_` by a generated name, so that every part of the value can be moved into the

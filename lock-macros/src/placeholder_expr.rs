@@ -2,9 +2,9 @@
 
 use crate::error::Errors;
 use crate::item::Item;
-use crate::params;
 use crate::plan::KeyPart;
 use crate::suggest::suggest;
+use crate::syntax::plain;
 use crate::template::{self, Access, Part, Placeholder};
 use proc_macro2::{Ident, Literal, Span, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
@@ -56,7 +56,7 @@ fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStre
 /// parameter passed to that macro. If two parameters have this name, the literal's hygiene selects
 /// one.
 fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
-    let mut matches = item.bindings().filter(|binding| params::plain(binding) == name);
+    let mut matches = item.bindings().filter(|binding| plain(binding) == name);
     let mut binding = matches.next()?.clone();
     binding.set_span(match matches.next() {
         Some(_) => literal,
@@ -109,9 +109,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         })
         .collect();
     let is_mistake = |written: &Placeholder| {
-        let is_hash_tag = written.accesses.is_empty()
-            && !roots.is_empty()
-            && used.iter().any(|name| params::plain(name) == written.root);
+        let is_hash_tag =
+            written.accesses.is_empty() && !roots.is_empty() && used.iter().any(|name| plain(name) == written.root);
         item.binds(&written.root) && !is_hash_tag && !roots.contains(&written.root.as_str())
     };
     let texts = parts.iter().filter_map(|part| match part {
@@ -163,7 +162,7 @@ fn identifier(name: &str, span: Span) -> Ident {
 fn unknown(placeholder: &Placeholder, item: &Item) -> String {
     let Placeholder { root, text, .. } = placeholder;
     // Do not suggest names that begin with `__`: other macros generated them.
-    let names = item.bindings().map(params::plain);
+    let names = item.bindings().map(plain);
     let names: Vec<String> = names.filter(|name| !name.starts_with("__")).collect();
     if root == "self" {
         return format!(

@@ -1,12 +1,11 @@
 //! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the
 //! function, and the code that runs the body or enqueues a job.
 
-use crate::expand::function_path;
 use crate::item::Item;
-use crate::params::plain;
 use crate::plan::{Argument, Missing, QueuePlan, Stored};
 use crate::queue_check::DELAY;
-use crate::tokens::{Private, constant, group, located, mixed, mixed_site};
+use crate::syntax::plain;
+use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site};
 use proc_macro2::{Delimiter, Literal, TokenStream};
 use quote::{format_ident, quote_spanned};
 
@@ -42,7 +41,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
     });
     let parameter_names = (0..queue.arguments.len()).map(parameter);
     let formerly = former_paths(queue);
-    let path = function_path(item);
+    let path = function_path(&item.sig.ident);
     let delay = constant(queue.delay.constant().unwrap_or(DELAY));
     let attempts = Literal::u32_unsuffixed(queue.attempts);
     let run_function = run_function(private, queue, item);

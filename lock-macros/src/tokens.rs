@@ -1,6 +1,7 @@
 //! Token and span helpers shared by all parts of the expansion.
 
 use crate::plan::Plan;
+use crate::syntax::plain;
 use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
 use std::time::Duration;
@@ -68,4 +69,10 @@ pub(crate) fn constant(duration: Duration) -> TokenStream {
     let secs = Literal::u64_unsuffixed(duration.as_secs());
     let nanos = Literal::u32_unsuffixed(duration.subsec_nanos());
     quote_spanned!(mixed_site()=> ::core::time::Duration::new(#secs, #nanos))
+}
+
+/// Generates the function's full path, such as `concat!(module_path!(), "::", "ship")`.
+pub(crate) fn function_path(name: &syn::Ident) -> TokenStream {
+    let name = plain(name);
+    quote_spanned!(mixed_site()=> ::core::concat!(::core::module_path!(), "::", #name))
 }

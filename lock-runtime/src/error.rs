@@ -4,7 +4,8 @@ use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
-use crate::holder::{Holder, StoredLock, whole_millis};
+use crate::duration::whole_millis;
+use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.

@@ -10,10 +10,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
+use crate::duration::{millis, whole_millis};
 use crate::fence::Fence;
 use crate::key::Key;
-use crate::options::LeaseOptions;
-use crate::telemetry::millis;
 
 /// How long a tied transaction may stay open after its lease has ended, before a waiting call logs
 /// a warning.
@@ -153,13 +152,13 @@ impl LongHold {
     /// Returns the suffix for the function name in the lock's value, such as
     /// ` [leader ttl_ms=30000]`. Returns `None` unless the call is a leader or has `hold_at_least`.
     #[inline]
-    pub(crate) fn label(options: &LeaseOptions) -> Option<Arc<String>> {
-        (options.is_leader || options.hold_at_least.is_some()).then(|| {
-            let leader = if options.is_leader { "leader " } else { "" };
-            let hold_at_least = options
+    pub(crate) fn label(self) -> Option<Arc<String>> {
+        (self.is_leader || self.hold_at_least.is_some()).then(|| {
+            let leader = if self.is_leader { "leader " } else { "" };
+            let hold_at_least = self
                 .hold_at_least
                 .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
-            format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(options.ttl)).into()
+            format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(self.ttl)).into()
         })
     }
 
@@ -422,12 +421,6 @@ impl WaitingProcess {
     pub fn calls(&self) -> u64 {
         self.calls
     }
-}
-
-/// Rounds a measured time down to whole milliseconds for display. Network latency makes more digits
-/// meaningless.
-pub(crate) fn whole_millis(time: Duration) -> Duration {
-    Duration::from_millis(millis(time))
 }
 
 #[cfg(test)]

@@ -8,10 +8,6 @@ use std::sync::Arc;
 
 use percent_encoding::percent_encode_byte;
 
-use crate::error::LockError;
-
-/// The maximum length of an encoded key, without the namespace.
-const MAX_KEY_BYTES: usize = 1_024;
 /// The prefix of the Redis keys and channels that this library uses internally. It follows the
 /// namespace. Lock keys must not start with it.
 pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
@@ -32,18 +28,6 @@ pub struct Key {
 }
 
 impl Key {
-    /// Creates a key from a string without encoding it, and validates it.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::InvalidKey`] if the key is empty, has more than 1,024 bytes, or begins with
-    /// `distributed-lock:`, the prefix of this library's own keys.
-    pub fn new(key: impl Into<String>) -> Result<Self, LockError> {
-        let key = Self::from(key.into());
-        key.check()?;
-        Ok(key)
-    }
-
     /// Joins the segments with `:`. Separators inside a segment are percent-encoded, so two
     /// different lists never produce the same valid key.
     ///
@@ -109,21 +93,6 @@ impl Key {
         &mut self.text
     }
 
-    pub(crate) fn check(&self) -> Result<(), LockError> {
-        let reason = match self.text.len() - self.namespace_len {
-            0 => "it is empty; a key needs at least one character".to_owned(),
-            1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
-                "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
-            ),
-            1..=MAX_KEY_BYTES => return Ok(()),
-            length => format!(
-                "it has {length} bytes after percent-encoding, but at most {MAX_KEY_BYTES} are allowed; use a shorter identifier or a hash"
-            ),
-        };
-        let key = self.shortened();
-        Err(LockError::InvalidKey { key, reason })
-    }
-
     /// Returns the key cut to its first 80 characters, for error messages.
     pub(crate) fn shortened(&self) -> Self {
         let key = self.as_str();
@@ -162,20 +131,8 @@ impl Keys {
         self.all().iter().any(|key| key.name() == name)
     }
 
-    pub(crate) fn check(&self) -> Result<(), LockError> {
-        if self.all().is_empty() {
-            let reason = "the list is empty; give `lock_all` at least one key".to_owned();
-            return Err(LockError::InvalidKey {
-                key: Key::empty(),
-                reason,
-            });
-        }
-        self.all().iter().try_for_each(Key::check)
-    }
-
-    pub(crate) fn try_change(&mut self, change: impl Fn(&mut Key) -> Result<(), LockError>) -> Result<(), LockError> {
+    pub(crate) fn try_change<E>(&mut self, change: impl Fn(&mut Key) -> Result<(), E>) -> Result<(), E> {
         if let Some(all) = &self.all {
-            self.check()?;
             let mut changed = all.to_vec();
             changed.iter_mut().try_for_each(&change)?;
             self.all = Some(changed.into());
@@ -243,27 +200,10 @@ impl From<String> for Key {
     }
 }
 
-/// The same as [`Key::new`].
-impl std::str::FromStr for Key {
-    type Err = LockError;
-
-    fn from_str(key: &str) -> Result<Self, LockError> {
-        Self::new(key)
-    }
-}
-
 #[cfg(feature = "serde")]
 impl serde::Serialize for Key {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())
-    }
-}
-
-/// Validates the key, like [`Key::new`].
-#[cfg(feature = "serde")]
-impl<'de> serde::Deserialize<'de> for Key {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::new(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
 }
 

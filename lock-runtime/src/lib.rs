@@ -56,6 +56,7 @@ mod background;
 mod builder;
 mod call;
 mod context;
+mod duration;
 mod election;
 #[cfg(feature = "once")]
 mod encoding;
@@ -70,6 +71,7 @@ mod job_settings;
 #[cfg(feature = "queue")]
 pub mod jobs;
 mod key;
+mod key_validation;
 mod lease;
 mod manager;
 #[cfg(feature = "once")]

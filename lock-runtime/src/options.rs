@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::duration::whole_millis;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::telemetry::metrics::LockMetrics;
@@ -38,6 +39,17 @@ pub(crate) enum OnConflict {
     Skip,
     /// Acquires like `Fail`. On a conflict, the caller enqueues a job.
     Queue,
+}
+
+impl OnConflict {
+    /// Returns the label `outcome` of an acquire that ends in a conflict.
+    pub(crate) const fn metric_label(self) -> &'static str {
+        match self {
+            Self::Fail | Self::Retry => "conflict",
+            Self::Skip => "skipped",
+            Self::Queue => "queued",
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -415,7 +427,8 @@ impl ResolvedOptions {
         key: &Key,
     ) -> Result<Self, LockError> {
         let invalid = |option, reason: &str| LockError::invalid_option(Some(key), option, reason);
-        let ttl = round_down_to_millis(options.ttl.unwrap_or(default_ttl));
+        // Servers count in milliseconds, and the local deadline must not be later than theirs.
+        let ttl = whole_millis(options.ttl.unwrap_or(default_ttl));
         check_ttl(ttl).map_err(|reason| invalid("ttl", &reason))?;
         let renew_every = options.renew_period(ttl).map_err(|reason| invalid("renew", &reason))?;
         if let Some(max_hold) = options.max_hold.filter(|max_hold| *max_hold < ttl) {
@@ -440,7 +453,7 @@ impl ResolvedOptions {
         Ok(Self {
             site: options.site,
             lease: LeaseOptions {
-                metrics: LockMetrics::new(options.site),
+                metrics: LockMetrics::new(options.site.name),
                 function: options.site.function,
                 stopped_by: options.stopped_by,
                 ttl,
@@ -460,12 +473,6 @@ impl ResolvedOptions {
             accepts_result: false,
         })
     }
-}
-
-/// Rounds down to whole milliseconds, which is the unit that servers use. Otherwise the local
-/// deadline could be later than the server's.
-fn round_down_to_millis(duration: Duration) -> Duration {
-    Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }
 
 pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {

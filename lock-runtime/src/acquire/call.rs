@@ -19,8 +19,9 @@ use crate::backend::{
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::FailingAcquire;
+use crate::duration::whole_millis;
 use crate::error::LockError;
-use crate::holder::{StoredLock, whole_millis};
+use crate::holder::StoredLock;
 use crate::key::Keys;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release;

@@ -118,7 +118,12 @@ impl ManagerContext {
     /// Creates a claim for a new lease.
     pub(crate) fn new_claim(&self, keys: Keys, options: &ResolvedOptions) -> Claim {
         let mut claim = Claim::new(keys, &self.owner, options.site.function);
-        (claim.value.long_hold, claim.value.mode) = (LongHold::label(&options.lease), options.mode);
+        let long_hold = LongHold {
+            is_leader: options.lease.is_leader,
+            hold_at_least: options.lease.hold_at_least,
+            ttl: options.lease.ttl,
+        };
+        (claim.value.long_hold, claim.value.mode) = (long_hold.label(), options.mode);
         claim
     }
 

@@ -11,9 +11,10 @@ use crate::backend::{BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::ManagerContext;
+use crate::duration::millis;
 use crate::key::Key;
 use crate::sync::Mutex;
-use crate::telemetry::{Telemetry, millis, shown};
+use crate::telemetry::{Telemetry, shown};
 
 /// Acquires must keep failing for this long before an outage is reported. A brief failure is
 /// normal, because servers and proxies close idle connections.

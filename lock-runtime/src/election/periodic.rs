@@ -22,13 +22,14 @@ use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
 use crate::context::warnings::Warning;
+use crate::duration::millis;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
 use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost};
 use crate::request::LockRequest;
-use crate::telemetry::{self, millis};
+use crate::telemetry;
 
 /// The minimum and maximum interval at which a replica polls while another replica runs the job.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));

@@ -11,9 +11,9 @@ use super::job::{FailureReason, Job, JobOutcome};
 use super::store_client::{JobStoreClient, StoreRequest};
 use crate::backend::SubscribeTo;
 use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
+use crate::duration::millis;
 use crate::error::LockError;
 use crate::manager::LockManager;
-use crate::telemetry::millis;
 
 /// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;

@@ -10,9 +10,10 @@ use super::payload::Payload;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
+use crate::duration::millis;
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::telemetry::{millis, shown};
+use crate::telemetry::shown;
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
     debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held");

@@ -286,6 +286,10 @@ impl LockManager {
         options: &CallOptions,
     ) -> Result<ControlFlow<LeaseHandle, ResolvedOptions>, LockError> {
         let context = &self.0.context;
+        if keys.all().len() != 1 {
+            // `add_namespace` checks each key, but not that there is one.
+            keys.check()?;
+        }
         keys.try_change(|key| context.add_namespace(key))?;
         context.capabilities.check_key_count(keys)?;
         let resolved = context.resolve_options(options, keys.first())?;
@@ -364,7 +368,11 @@ impl ManagerInner {
             tokio::task::yield_now().await;
         }
         let acquirer = self.acquirer(keys.first())?;
-        let metrics = AcquireMetrics::start(options.lease.metrics, on_conflict, acquirer.clock().reader());
+        let metrics = AcquireMetrics::start(
+            options.lease.metrics,
+            on_conflict.metric_label(),
+            acquirer.clock().reader(),
+        );
         // Opt out of tokio's cooperative budget. If another executor polls this future from inside
         // a tokio task, the budget is never refilled, and tokio's channels could stay pending
         // forever.

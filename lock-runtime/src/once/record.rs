@@ -15,11 +15,11 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
 
+use crate::duration::millis;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::sync::Mutex;
-use crate::telemetry::millis;
 
 /// Decodes a cached value as the return type `R`.
 pub(crate) type ReadResult<R> = fn(&str) -> Result<R, EncodingError>;

@@ -17,7 +17,7 @@ use tracing::instrument::WithSubscriber;
 use tracing::{Dispatch, Instrument, Span, dispatcher, warn};
 
 use self::scope::Scope;
-use crate::telemetry::millis;
+use crate::duration::millis;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 

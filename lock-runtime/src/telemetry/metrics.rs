@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use crate::error::{LockError, LostReason};
-use crate::options::{CallSite, OnConflict};
 
 /// The way in which a lease ended, if it was not lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +66,7 @@ mod nothing {
     use super::*;
 
     impl LockMetrics {
-        pub(crate) fn new(_site: CallSite) -> Self {
+        pub(crate) fn new(_name: &'static str) -> Self {
             Self {}
         }
 
@@ -86,7 +85,7 @@ mod nothing {
     }
 
     impl AcquireMetrics {
-        pub(crate) fn start(_lock: LockMetrics, _on_conflict: OnConflict, _now: fn() -> Duration) -> Self {
+        pub(crate) fn start(_lock: LockMetrics, _conflict_label: &'static str, _now: fn() -> Duration) -> Self {
             Self {}
         }
 
@@ -217,9 +216,9 @@ mod recorded {
     }
 
     impl LockMetrics {
-        pub(crate) fn new(site: CallSite) -> Self {
+        pub(crate) fn new(name: &'static str) -> Self {
             Self {
-                series: Series::of(site.name),
+                series: Series::of(name),
             }
         }
 
@@ -269,7 +268,7 @@ mod recorded {
     pub(crate) struct PendingAcquire {
         series: &'static Series,
         gauge: Gauge,
-        on_conflict: OnConflict,
+        conflict_label: &'static str,
         now: fn() -> Duration,
         started: Duration,
     }
@@ -288,13 +287,13 @@ mod recorded {
     }
 
     impl AcquireMetrics {
-        pub(crate) fn start(lock: LockMetrics, on_conflict: OnConflict, now: fn() -> Duration) -> Self {
+        pub(crate) fn start(lock: LockMetrics, conflict_label: &'static str, now: fn() -> Duration) -> Self {
             let gauge = gauge_of(&lock.series.pending);
             gauge.increment(1.0);
             let pending = PendingAcquire {
                 series: lock.series,
                 gauge,
-                on_conflict,
+                conflict_label,
                 started: now(),
                 now,
             };
@@ -315,12 +314,11 @@ mod recorded {
             let Some(pending) = self.pending.take() else {
                 return;
             };
-            match (granted, pending.on_conflict) {
-                (Ok(at), _) => pending.granted(at),
-                (Err(error), _) if !error.is_conflict() => pending.end("unavailable"),
-                (Err(_), OnConflict::Fail | OnConflict::Retry) => pending.end("conflict"),
-                (Err(_), OnConflict::Skip) => pending.end("skipped"),
-                (Err(_), OnConflict::Queue) => pending.end("queued"),
+            let conflict_label = pending.conflict_label;
+            match granted {
+                Ok(at) => pending.granted(at),
+                Err(error) if error.is_conflict() => pending.end(conflict_label),
+                Err(_) => pending.end("unavailable"),
             }
         }
     }

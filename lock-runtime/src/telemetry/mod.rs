@@ -16,6 +16,7 @@ use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span, debug, enabled, info_span, trace, warn};
 
+use crate::duration::millis;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::{Holder, OpenTie};
@@ -240,10 +241,6 @@ pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
 
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
     warn!(key = %shown(key, redact), permits, others, "callers of one lock use different numbers of permits; this is normal only during a deploy");
-}
-
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {

@@ -19,6 +19,8 @@ use error::Errors;
 mod args;
 #[path = "../../../lock-macros/src/async_trait.rs"]
 mod async_trait;
+#[path = "../../../lock-macros/src/body.rs"]
+mod body;
 #[path = "../../../lock-macros/src/borrowed_types.rs"]
 mod borrowed_types;
 #[path = "../../../lock-macros/src/check.rs"]
@@ -55,6 +57,8 @@ mod queue_check;
 mod queue_expand;
 #[path = "../../../lock-macros/src/suggest.rs"]
 mod suggest;
+#[path = "../../../lock-macros/src/syntax.rs"]
+mod syntax;
 #[path = "../../../lock-macros/src/template.rs"]
 mod template;
 #[path = "../../../lock-macros/src/tokens.rs"]

@@ -1,104 +1,65 @@
-//! The directions of imports in `lock-runtime/src`: each layer imports only layers below it.
+//! The direction of imports: the layers of `lock-runtime`, and no cycles in `lock-macros`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{File, assert_none, files};
+use crate::{File, assert_none, files, read};
 
-const SOURCES: &str = "lock-runtime/src";
-
-/// From the top. A name is a file or a folder of `lock-runtime/src`, and a file belongs to the
-/// longest name that fits. The names of one layer do not import each other. So there is no cycle
-/// between folders.
-const LAYERS: [&[&str]; 21] = [
-    &["admin", "postgres"],
-    &["jobs", "election"],
-    &["request"],
-    &["guard", "call"],
-    &["builder"],
-    &["manager"],
-    &["acquire"],
-    &["lease"],
-    &["shield"],
-    &["context"],
-    &["backend/url"],
-    &["backend/redis/redlock"],
-    &["backend/redis", "backend/postgres", "backend/memory", "backend/custom"],
-    &["backend/redis/jobs"],
-    &["backend/redis/client"],
-    &["backend/settings"],
-    &["backend/net"],
-    &["backend"],
-    &["background", "store"],
-    VALUES,
-    // Pages without code.
-    &["guide"],
-];
-
-/// These may import each other.
-const VALUES: &[&str] = &[
-    "options",
-    "telemetry",
-    "error",
-    "response",
-    "encoding",
-    "cached_result",
-    "holder",
-    "mutex",
-    "key",
-    "fence",
-    "queue_settings",
-];
-
-/// Folders without a cycle between their own files.
-const WITHOUT_CYCLES: [&str; 2] = ["lease", "background"];
+/// The rows of the picture in ARCHITECTURE.md, from the top. A name is a file or a folder, and a
+/// file belongs to the longest name that fits.
+fn layers() -> Vec<Vec<String>> {
+    let document = read("ARCHITECTURE.md");
+    let picture = document.split("```").nth(1).unwrap().lines().skip(1);
+    // A description follows after three spaces.
+    let names = |row: &str| segments(row.split("   ").next().unwrap(), "  ");
+    picture.map(names).collect()
+}
 
 #[test]
-fn a_layer_imports_only_layers_below_it() {
+fn each_layer_imports_only_lower_layers() {
+    let layers = layers();
     let mut findings = Vec::new();
-    for file in sources("") {
-        if file.module == ["lib"] || file.module == ["guide"] {
+    for file in sources("lock-runtime/src") {
+        if file.module == ["lib"] || file.module[0] == "guide" {
             continue;
         }
-        let Some((layer, own)) = place(&file.module) else {
-            findings.push(format!("{}: it has no place in LAYERS", file.path));
+        let Some((layer, own)) = place(&layers, &file.module) else {
+            findings.push(format!("{}: it has no place in ARCHITECTURE.md", file.path));
             continue;
         };
         // Macros that begin with `__` are expanded elsewhere.
         for import in file.imports.iter().filter(|import| !import.path[0].starts_with("__")) {
             let at = format!("{}:{}", file.path, import.line);
-            match place(&import.path) {
-                Some((other, name)) if other > layer || name == own || (other == layer && VALUES.contains(&name)) => {}
-                Some((_, name)) => {
-                    findings.push(format!("{at}: `{own}` is not above `{name}`, and must not import it"))
-                }
-                None => findings.push(format!(
-                    "{at}: import `{}` from the file that defines it",
-                    import.path[0]
-                )),
+            match place(&layers, &import.path) {
+                Some((other, name)) if other > layer || name == own => {}
+                Some((_, name)) => findings.push(format!("{at}: `{own}` is not above `{name}`")),
+                None => findings.push(format!("{at}: import `{}` from its own file", import.path[0])),
             }
         }
     }
-    assert_none("hand what is needed down as an argument", findings);
+    assert_none("pass what is needed down as an argument", findings);
 }
 
 #[test]
-fn no_cycle_of_imports_goes_through_the_leases_or_the_background() {
-    for folder in WITHOUT_CYCLES {
+fn macros_leases_and_background_have_no_import_cycle() {
+    for (folder, prefix) in [
+        ("lock-macros/src", &[][..]),
+        ("lock-runtime/src/lease", &["lease".to_owned()]),
+        ("lock-runtime/src/background", &["background".to_owned()]),
+    ] {
+        // A type of the folder itself is in its `mod.rs`.
+        let name = |path: &[String]| match path.get(prefix.len()) {
+            Some(name) if name.starts_with(char::is_lowercase) => name.clone(),
+            Some(_) | None => "mod".to_owned(),
+        };
         let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for file in sources(folder) {
-            let imported = file.imports.iter().filter(|import| import.path[0] == folder);
-            // A type of the folder itself is in its `mod.rs`.
-            let name = |path: &[String]| match path.get(1) {
-                Some(name) if name.starts_with(char::is_lowercase) => name.clone(),
-                Some(_) | None => "mod".to_owned(),
-            };
             let own = name(&file.module);
+            let imported = file.imports.iter().filter(|import| import.path.starts_with(prefix));
             let others = imported.map(|import| name(&import.path)).filter(|name| *name != own);
             imports.entry(own.clone()).or_default().extend(others);
         }
         assert!(imports.len() > 3, "{folder}: nothing was read");
-        // Takes away the files that import nothing any more: what is left are cycles, and who
-        // imports them.
+        // Remove the files that import nothing, until only cycles and their importers are left.
         while let Some(done) = imports
             .iter()
             .find_map(|(name, to)| to.is_empty().then(|| name.clone()))
@@ -115,17 +76,6 @@ fn no_cycle_of_imports_goes_through_the_leases_or_the_background() {
     }
 }
 
-#[test]
-fn the_picture_of_the_architecture_shows_these_layers() {
-    let document = crate::read("ARCHITECTURE.md");
-    let picture = document.split("```").nth(1).unwrap().lines().skip(1);
-    // A description follows after three spaces.
-    let rows: Vec<_> = picture
-        .map(|row| segments(row.split("   ").next().unwrap(), "  "))
-        .collect();
-    assert_eq!(rows, LAYERS[..LAYERS.len() - 1]);
-}
-
 struct Source {
     path: String,
     /// `["lease", "state"]` for `lease/state/mod.rs`.
@@ -139,9 +89,9 @@ struct Import {
     path: Vec<String>,
 }
 
-/// The files of a folder of `lock-runtime/src`, without their tests.
+/// The files of a folder, without their tests.
 fn sources(folder: &str) -> Vec<Source> {
-    let all = files(&format!("{SOURCES}/{folder}"), ".rs").into_iter();
+    let all = files(folder, ".rs").into_iter();
     let is_test = |file: &File| {
         let path = &file.path;
         path.ends_with("/tests.rs") || path.contains("/tests/") || path.contains("/test_") || path.contains("/mock_")
@@ -150,11 +100,7 @@ fn sources(folder: &str) -> Vec<Source> {
 }
 
 fn source(file: &File) -> Source {
-    let module = file
-        .path
-        .strip_prefix(SOURCES)
-        .unwrap_or_default()
-        .trim_end_matches(".rs");
+    let (_, module) = file.path.trim_end_matches(".rs").split_once("/src/").unwrap();
     let tests = file
         .text
         .lines()
@@ -174,6 +120,12 @@ fn source(file: &File) -> Source {
 /// The paths in one line of `module` that begin with `crate`, `super` or `self`.
 fn imports(module: &[String], line: usize, code: &str) -> Vec<Import> {
     let paths = code.split(|c: char| !matches!(c, ':' | '_' | '$') && !c.is_alphanumeric());
+    // `use crate::{a, b};` names two modules.
+    let group = code
+        .strip_prefix("use crate::{")
+        .and_then(|rest| rest.strip_suffix("};"));
+    let grouped = segments(group.unwrap_or_default(), ", ").into_iter();
+    let grouped = grouped.map(|name| Import { line, path: vec![name] });
     let resolve = |path: &str| {
         let mut resolved = module.to_vec();
         for segment in segments(path, "::") {
@@ -195,6 +147,7 @@ fn imports(module: &[String], line: usize, code: &str) -> Vec<Import> {
         .filter(is_ours)
         .map(resolve)
         .filter(|import| !import.path.is_empty())
+        .chain(grouped)
         .collect()
 }
 
@@ -206,18 +159,18 @@ fn segments(path: &str, between: &str) -> Vec<String> {
 }
 
 /// The index of a path's layer, and its name there.
-fn place(path: &[String]) -> Option<(usize, &'static str)> {
-    let names = LAYERS
+fn place<'a>(layers: &'a [Vec<String>], path: &[String]) -> Option<(usize, &'a str)> {
+    let names = layers
         .iter()
         .enumerate()
-        .flat_map(|(layer, names)| names.iter().map(move |name| (layer, *name)));
+        .flat_map(|(layer, names)| names.iter().map(move |name| (layer, name.as_str())));
     names
         .filter(|(_, name)| path.starts_with(&segments(name, "/")))
         .max_by_key(|(_, name)| name.len())
 }
 
 #[test]
-fn this_test_sees_what_it_looks_for() {
+fn import_parser_resolves_paths_and_skips_comments_and_tests() {
     let text = "use crate::lease::state::LeaseInner;\n// use crate::no;\nlet x = crate::Key::new();\nuse super::url::open;\nmod tests {\nuse crate::no;";
     let file = File {
         path: "lock-runtime/src/backend/redis/mod.rs".to_owned(),
@@ -238,10 +191,11 @@ fn this_test_sees_what_it_looks_for() {
             (4, "backend/url/open".to_owned())
         ]
     );
+    let layers = layers();
     let names: Vec<_> = source
         .imports
         .iter()
-        .map(|import| Some(place(&import.path)?.1))
+        .map(|import| Some(place(&layers, &import.path)?.1))
         .collect();
     assert_eq!(names, [Some("lease"), None, Some("backend/url")]);
 }

@@ -245,7 +245,7 @@ fn unless_forbidden(reply: BackendResult<Option<Value>>) -> BackendResult<Option
 
 /// Whole milliseconds, at least 1, because a ttl of 0 deletes the key.
 fn millis(duration: Duration) -> u64 {
-    crate::telemetry::millis(duration).max(1)
+    crate::duration::millis(duration).max(1)
 }
 
 fn micros(duration: Duration) -> u64 {

@@ -24,8 +24,8 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
+use crate::duration::millis;
 use crate::error::LockError;
-use crate::telemetry::millis;
 
 /// The timeout for INFO and TIME. If a reply takes longer, the checks that need it are skipped.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);

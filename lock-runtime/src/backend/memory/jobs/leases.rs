@@ -10,7 +10,7 @@ use crate::backend::job_store::{
     FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
-use crate::telemetry::millis;
+use crate::duration::millis;
 
 /// A worker that sends no request for this long is presumed dead, so `check_unsupported` stops
 /// waiting for it.

@@ -24,9 +24,9 @@ use crate::backend::memory::locks::LockTable;
 use crate::backend::memory::ready;
 use crate::backend::memory::unix_time::Origin;
 use crate::background::clock::Clock;
+use crate::duration::millis;
 use crate::key::RESERVED_PREFIX;
 use crate::sync::Mutex;
-use crate::telemetry::millis;
 
 pub(super) struct MemoryJobStore {
     locks: Arc<LockTable>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::backend::job_store::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
-use crate::telemetry::millis;
+use crate::duration::millis;
 
 #[derive(Default)]
 pub(super) struct Notifications {

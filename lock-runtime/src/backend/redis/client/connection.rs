@@ -128,7 +128,7 @@ impl Connection {
         let mut last = last.map_err(|_| no_reply("waiting for the replicas of", Applied::Unknown))?;
         if last.0 <= earlier_waits {
             let number = self.state.waits.fetch_add(1, Ordering::Relaxed) + 1;
-            let wait = command(("WAIT", wanted, crate::telemetry::millis(WAIT_TIMEOUT)));
+            let wait = command(("WAIT", wanted, crate::duration::millis(WAIT_TIMEOUT)));
             *last = match self.run_command(&wait, deadline).await? {
                 Value::Int(count) => (number, usize::try_from(count).unwrap_or(0)),
                 other => return Err(reply::unexpected(&other)),

@@ -123,7 +123,7 @@ impl RedisJobStore {
 }
 
 fn millis(duration: Duration) -> u64 {
-    crate::telemetry::millis(duration).min(MAX_DURATION_MS)
+    crate::duration::millis(duration).min(MAX_DURATION_MS)
 }
 
 /// Converts to ms, at least 1: a zero-length lease would expire immediately.

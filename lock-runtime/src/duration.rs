@@ -1,0 +1,12 @@
+//! Durations in whole milliseconds, the unit of servers, logs and messages.
+
+use std::time::Duration;
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Rounds down to whole milliseconds.
+pub(crate) fn whole_millis(duration: Duration) -> Duration {
+    Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
+}

@@ -1,0 +1,66 @@
+//! Validates keys. This is apart from `key`, because a `LockError` contains a `Key`.
+
+use crate::error::LockError;
+use crate::key::{Key, Keys, RESERVED_PREFIX};
+
+/// The maximum length of an encoded key, without the namespace.
+const MAX_KEY_BYTES: usize = 1_024;
+
+impl Key {
+    /// Creates a key from a string without encoding it, and validates it.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidKey`] if the key is empty, has more than 1,024 bytes, or begins with
+    /// `distributed-lock:`, the prefix of this library's own keys.
+    pub fn new(key: impl Into<String>) -> Result<Self, LockError> {
+        let key = Self::from(key.into());
+        key.check()?;
+        Ok(key)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        let reason = match self.as_str().len() {
+            0 => "it is empty; a key needs at least one character".to_owned(),
+            1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
+                "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
+            ),
+            1..=MAX_KEY_BYTES => return Ok(()),
+            length => format!(
+                "it has {length} bytes after percent-encoding, but at most {MAX_KEY_BYTES} are allowed; use a shorter identifier or a hash"
+            ),
+        };
+        let key = self.shortened();
+        Err(LockError::InvalidKey { key, reason })
+    }
+}
+
+impl Keys {
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        if self.all().is_empty() {
+            let reason = "the list is empty; give `lock_all` at least one key".to_owned();
+            return Err(LockError::InvalidKey {
+                key: Key::empty(),
+                reason,
+            });
+        }
+        self.all().iter().try_for_each(Key::check)
+    }
+}
+
+/// The same as [`Key::new`].
+impl std::str::FromStr for Key {
+    type Err = LockError;
+
+    fn from_str(key: &str) -> Result<Self, LockError> {
+        Self::new(key)
+    }
+}
+
+/// Validates the key, like [`Key::new`].
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for Key {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
