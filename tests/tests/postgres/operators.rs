@@ -108,8 +108,8 @@ async fn an_expired_result_that_an_open_transaction_has_deleted_delays_no_other_
             .run_once(LONG, async { Ok::<_, ()>(7) })
     };
     pay().await.unwrap().unwrap();
-    sql(&fixture, "UPDATE distributed_lock.memo SET until = now()");
-    let operator = session(fixture.url(), "BEGIN; DELETE FROM distributed_lock.memo").await;
+    sql(&fixture, "UPDATE distributed_lock.expiring_value SET until = now()");
+    let operator = session(fixture.url(), "BEGIN; DELETE FROM distributed_lock.expiring_value").await;
     let (paid, ()) = tokio::join!(pay(), async {
         assert_nothing_waits(&fixture).await;
         operator.batch_execute("COMMIT").await.unwrap();

@@ -8,7 +8,7 @@ use lock_tests::{eventually, within};
 use crate::support::*;
 
 #[tokio::test]
-async fn replicas_that_start_at_once_all_connect() {
+async fn concurrent_first_connects_all_succeed() {
     for database in [TestDatabase::new(), TestDatabase::pooled()] {
         let replicas = (0..6).map(|_| LockManager::connect(database.url()));
         futures_util::future::try_join_all(replicas).await.unwrap();
@@ -16,7 +16,7 @@ async fn replicas_that_start_at_once_all_connect() {
 }
 
 #[tokio::test]
-async fn a_role_without_permissions_gets_the_sql_and_works_with_the_grants_of_the_guide() {
+async fn limited_role_works_after_documented_grants() {
     let guide = include_str!("../../../lock-runtime/src/guide/postgres.md");
     let grants: String = guide.lines().filter(|line| line.starts_with("GRANT ")).collect();
     each_way_to_own_server(async |server, url| {
@@ -35,20 +35,20 @@ async fn a_role_without_permissions_gets_the_sql_and_works_with_the_grants_of_th
 }
 
 #[tokio::test]
-async fn an_upgrade_keeps_the_locks_and_does_not_wait_for_a_tied_transaction() {
+async fn reinstall_keeps_locks_without_waiting_for_tied_transaction() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
         let transaction = session(fixture.url(), "BEGIN").await;
         tie(&transaction, guard.lease()).await.unwrap();
-        sql(&fixture, "UPDATE distributed_lock.version SET version = 1, oldest_client = 1; DROP FUNCTION distributed_lock.conflict");
+        sql(&fixture, "UPDATE distributed_lock.version SET version = 0, oldest_client = 0; DROP FUNCTION distributed_lock.conflict");
         assert!(is_taken(&connect(fixture.url()).await, "a").await);
-        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "10|10");
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "1|1");
         guard.release().await.unwrap();
     }).await;
 }
 
 #[tokio::test]
-async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgraded() {
+async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
     each_way(async |fixture| {
         sql(
             &fixture,
@@ -76,7 +76,7 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
 }
 
 #[tokio::test]
-async fn a_dropped_schema_is_created_again_and_its_holders_learn_of_their_loss() {
+async fn dropped_schema_is_recreated_and_leases_are_lost() {
     each_way(async |fixture| {
         let old = hold(fixture.manager(), "a").await;
         sql(
@@ -90,22 +90,22 @@ async fn a_dropped_schema_is_created_again_and_its_holders_learn_of_their_loss()
 }
 
 #[tokio::test]
-async fn the_rows_of_killed_processes_and_expired_results_are_deleted() {
+async fn sweep_deletes_expired_holders_waiters_and_results() {
     each_way(async |fixture| {
         sql(&fixture, "SET search_path = distributed_lock;
              INSERT INTO holder VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, false, 'yesterday');
              INSERT INTO holder SELECT n, token, value, mode, 1, 1, true, until FROM holder, generate_series(1, 700) n;
-             INSERT INTO memo SELECT 'result', n, '', 'yesterday' FROM generate_series(1, 5000) n;
-             INSERT INTO waiter VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, 'yesterday', NULL);
-             INSERT INTO memo VALUES ('result', 'old', '', 'yesterday'), ('result', 'valid', '', 'infinity')");
+             INSERT INTO expiring_value SELECT 'result', n, '', 'yesterday' FROM generate_series(1, 5000) n;
+             INSERT INTO waiter VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, 'yesterday', NULL, 0, '1 s');
+             INSERT INTO expiring_value VALUES ('result', 'old', '', 'yesterday'), ('result', 'valid', '', 'infinity')");
         hold(fixture.manager(), "a").await.release().await.unwrap();
-        let rows = "SET search_path = distributed_lock; SELECT name FROM holder UNION SELECT name FROM waiter UNION SELECT key FROM memo";
+        let rows = "SET search_path = distributed_lock; SELECT name FROM holder UNION SELECT name FROM waiter UNION SELECT key FROM expiring_value";
         eventually("the sweep", SOON, async || sql(&fixture, rows) == "valid").await;
     }).await;
 }
 
 #[tokio::test]
-async fn a_database_that_was_restored_without_its_rows_works() {
+async fn locks_work_after_schema_only_restore() {
     let database = TestDatabase::new();
     drop(connect(&database.url()).await);
     database.sql("TRUNCATE distributed_lock.version, distributed_lock.namespace");

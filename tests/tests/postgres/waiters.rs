@@ -114,7 +114,7 @@ async fn a_killed_waiter_with_fewer_permits_does_not_block_a_caller_with_more() 
     each_way(async |fixture| {
         let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(SOON).acquire().await.unwrap();
         let _holders = [acquire(2).await, acquire(2).await];
-        sql(&fixture, "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1, 'yesterday')");
+        sql(&fixture, "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1, 'yesterday', NULL, 0, '1500 ms')");
         acquire(3).await.release().await.unwrap();
     }).await;
 }

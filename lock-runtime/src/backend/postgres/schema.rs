@@ -1,4 +1,4 @@
-//! Creates the schema `distributed_lock`, and upgrades it.
+//! Creates the schema `distributed_lock`.
 //!
 //! Old and new application versions run side by side during a deploy, so a new schema version may
 //! only add things: tables, columns with defaults, requests and fields. To remove something that no
@@ -8,9 +8,15 @@ use super::connection::Connection;
 use super::error::classify;
 use crate::backend::{BackendError, BackendResult};
 
-/// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. Run it
-/// in one transaction. It is safe to run again, even while locks are held.
-/// [`guide::postgres`](crate::guide::postgres) shows the full script.
+/// The SQL that creates the schema `distributed_lock`, for use in a migration. Run it in one
+/// transaction. It is safe to run again, even while locks are held.
+///
+/// ```no_run
+/// # async fn example(client: tokio_postgres::Client) -> Result<(), tokio_postgres::Error> {
+/// client.batch_execute(lock_runtime::postgres::SCHEMA).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub const SCHEMA: &str = concat!(
     include_str!("sql/tables.sql"),
     include_str!("sql/requests.sql"),
@@ -19,7 +25,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The schema version, which `sql/tables.sql` writes to the table `version`.
-const VERSION: i32 = 10;
+const VERSION: i32 = 1;
 
 /// The start of the error message that is returned if the database role may not install [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";

@@ -75,7 +75,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, re
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF j.token IS NOT NULL THEN
-    PERFORM set_memo('job lease', j.token::text, result, '1 minute');
+    PERFORM set_value('job lease', j.token::text, result, '1 minute');
   END IF;
   IF j.token IS NOT NULL AND result <> 'done' THEN
     UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false,
@@ -95,7 +95,7 @@ BEGIN
       tried = j.tried, cause = j.cause, error = j.error WHERE id = j.id;
   ELSE
     DELETE FROM job WHERE id = j.id;
-    PERFORM set_memo('job end ' || j.namespace, j.id::text, outcome, '10 minutes');
+    PERFORM set_value('job end ' || j.namespace, j.id::text, outcome, '10 minutes');
   END IF;
   IF j.state <> 'dead' AND NOT j.is_new THEN
     PERFORM add_to_count(j.namespace, -1);
@@ -141,7 +141,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.may_expire(job_id uuid, lease_token uuid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN get_memo('job extended', lease_token::text) IS NULL
+  RETURN get_value('job extended', lease_token::text) IS NULL
     AND NOT is_blocked(jsonb_build_object('id', job_id));
 END $$;
 
@@ -188,9 +188,9 @@ BEGIN
     -- Store `last_checked`: how far this worker has checked the unsupported jobs. `checked` is the
     -- minimum over all workers, and the loop dead-letters no job beyond it. A busy worker that has
     -- not checked a job yet may still be able to run it.
-    PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
+    PERFORM set_value('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
-    checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
+    checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM expiring_value
       WHERE kind = 'worker ' || queue);
     FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'
       AND state_at <= clock - from_ms((request->'max_unsupported_ms')::bigint)
@@ -232,7 +232,7 @@ BEGIN
   FOR new_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
     -- If this request was resent, return the job that the token has already leased.
     chosen := (SELECT id FROM job WHERE token = new_token);
-    IF chosen IS NULL AND bytes_left > 0 AND get_memo('job lease', new_token::text) IS NULL THEN
+    IF chosen IS NULL AND bytes_left > 0 AND get_value('job lease', new_token::text) IS NULL THEN
       chosen := coalesce(
         (SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
           WHERE (SELECT state FROM job WHERE id = wanted::uuid AND is_free(tableoid, ctid, xmax))
@@ -286,17 +286,17 @@ DECLARE
   has_ready boolean := true;
 BEGIN
   IF result = 'done' AND j.id IS NULL THEN
-    RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
+    RETURN CASE get_value('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
   -- The job's token differs from the request's, so the worker no longer has the job lease. Do not
   -- store its result, unless that result is 'done', which is always accepted. If the request is a
   -- resend, `earlier` holds the result that was stored the first time, so repeat that reply.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
-    earlier := get_memo('job lease', request->>'token');
+    earlier := get_value('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
       -- 'postponed' means that the body never started, so undo the attempt that was counted when
       -- the job lease expired.
-      PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
+      PERFORM set_value('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
     RETURN CASE WHEN earlier = result THEN 'settled'
@@ -318,13 +318,13 @@ BEGIN
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
     -- Set `state_at` to `clock`, but later than that of every other unsupported job, and later than
-    -- every worker's cursor (stored in `memo`). A worker checks only the jobs after its cursor, so
-    -- it would otherwise skip this job if the clock was set back.
+    -- every worker's cursor (stored in `expiring_value`). A worker checks only the jobs after its
+    -- cursor, so it would otherwise skip this job if the clock was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
           WHERE namespace = j.namespace AND state = 'unsupported'),
-        (SELECT timestamptz 'epoch' + (max(value::bigint) + 1) * interval '1 us' FROM memo
+        (SELECT timestamptz 'epoch' + (max(value::bigint) + 1) * interval '1 us' FROM expiring_value
           WHERE kind = 'worker ' || j.namespace))
     WHERE id = j.id;
   END CASE;
@@ -428,7 +428,7 @@ BEGIN
   SELECT * INTO j FROM job WHERE id = (request->>'id')::uuid;
   IF j.namespace IS DISTINCT FROM queue THEN
     j := NULL;
-    outcome := get_memo('job end ' || queue, request->>'id');
+    outcome := get_value('job end ' || queue, request->>'id');
   END IF;
   CASE request->>'do'
   WHEN 'enqueue' THEN
@@ -455,7 +455,7 @@ BEGIN
         WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
       -- If the row is locked, note the extension beside it. The body must not start then.
       IF NOT FOUND AND NOT request ? 'starts' THEN
-        PERFORM set_memo('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
+        PERFORM set_value('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
         FROM job WHERE token = lease_token;
       END IF;
       extended := extended || FOUND;
@@ -484,16 +484,16 @@ BEGIN
         PERFORM notify('jobs ' || queue);
       END IF;
     ELSIF outcome IS NULL AND request->>'do' = 'withdraw' THEN
-      PERFORM set_memo('job end ' || queue, request->>'id', 'cancelled', '10 minutes');
+      PERFORM set_value('job end ' || queue, request->>'id', 'cancelled', '10 minutes');
     END IF;
     RETURN to_jsonb(outcome);
   WHEN 'retry' THEN
     -- Remember the request's id, so that a resent request does not retry a job that has died again
     -- in the meantime.
-    IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
-      PERFORM retry(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
+    IF j.state = 'dead' AND get_value('job retry', request->>'request') IS NULL THEN
+      PERFORM retry(j.id, clock), set_value('job retry', request->>'request', '', '1 minute');
     END IF;
-    RETURN to_jsonb(get_memo('job retry', request->>'request') IS NOT NULL);
+    RETURN to_jsonb(get_value('job retry', request->>'request') IS NOT NULL);
   WHEN 'sweep_dead' THEN
     FOR j IN
       SELECT * FROM job WHERE namespace = queue AND state = 'dead' AND is_free(tableoid, ctid, xmax)

@@ -348,7 +348,7 @@ BEGIN
   -- Look for a result only now: a tied transaction may have committed it just before it let go of
   -- the lock.
   IF request ? 'max_result_len' THEN
-    cached := get_memo('result', names->>0);
+    cached := get_value('result', names->>0);
   END IF;
   IF cached IS NOT NULL OR (refusals <> '[]' AND request ? 'calls') THEN
     FOREACH lock_name IN ARRAY coalesce(used, '{}') LOOP
@@ -455,7 +455,7 @@ BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
     UPDATE waiter SET until = clock + ttl
     WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
-    IF EXISTS (SELECT FROM memo WHERE kind = 'result' AND key = lock_name AND until > clock) THEN
+    IF EXISTS (SELECT FROM expiring_value WHERE kind = 'result' AND key = lock_name AND until > clock) THEN
       -- Wake all waiters, so that they read the result now instead of one after the other.
       PERFORM notify('waiter ' || token) FROM waiters(lock_name);
     ELSE
@@ -525,7 +525,7 @@ BEGIN
   IF oldest IS NULL OR oldest <> request->>'only' THEN
     RETURN 'false';
   END IF;
-  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute')
+  PERFORM set_value('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute')
   FROM holders(lock_name) WHERE NOT is_released;
   UPDATE holder SET until = clock, is_released = true,
     ttl_ms = to_ms(clock - lease_end(is_released, until, ttl_ms))
@@ -587,15 +587,15 @@ AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb)
 RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO distributed_lock.memo
+  INSERT INTO distributed_lock.expiring_value
   VALUES ('result', lock_name, request->>'result',
     clock_timestamp() + distributed_lock.from_ms((request->'result_ms')::bigint))
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until
-  WHERE memo.until <= clock_timestamp();
+  WHERE expiring_value.until <= clock_timestamp();
   IF FOUND THEN
     RETURN request->>'result';
   END IF;
-  RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
+  RETURN (SELECT value FROM distributed_lock.expiring_value WHERE kind = 'result' AND key = lock_name);
 END $$;
 
 -- Caches a call's result, and releases the lock unless `keep_ms` is null. If the request's token no
@@ -608,7 +608,7 @@ BEGIN
   IF NOT EXISTS (SELECT FROM holder
     WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock)
   THEN
-    RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
+    RETURN to_jsonb(get_value('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
   -- Store the result, unless an open tied transaction is caching a result too. That transaction
   -- holds the advisory lock `result_lock`, and waiting for it would delay all of the manager's
@@ -628,7 +628,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.result_remaining(lock_name text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN (SELECT to_jsonb(to_ms(until - clock)) FROM memo
+  RETURN (SELECT to_jsonb(to_ms(until - clock)) FROM expiring_value
     WHERE kind = 'result' AND key = lock_name AND until > clock);
 END $$;
 
@@ -638,12 +638,12 @@ RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
 BEGIN
-  IF split_part(get_memo(request->>'kind', lock_name), ' ', 1)::bigint
+  IF split_part(get_value(request->>'kind', lock_name), ' ', 1)::bigint
     >= (request->'number')::bigint
   THEN
     RETURN 'false';
   END IF;
-  PERFORM set_memo(request->>'kind', lock_name,
+  PERFORM set_value(request->>'kind', lock_name,
     concat_ws(' ', request->>'number', epoch_us(clock) / 1000, request->>'text'),
     from_ms((request->'retention_ms')::bigint));
   RETURN 'true';
@@ -654,7 +654,7 @@ RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   -- Delete the result only if it has not expired (`until > clock`). A new call's open transaction
   -- may be overwriting an expired row, and the DELETE would wait for that transaction.
-  DELETE FROM memo WHERE kind = coalesce(request->>'kind', 'result')
+  DELETE FROM expiring_value WHERE kind = coalesce(request->>'kind', 'result')
     AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);
 END $$;

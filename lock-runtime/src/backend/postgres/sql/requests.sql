@@ -231,7 +231,7 @@ BEGIN
     SELECT tableoid, ctid, xmax FROM waiter
     WHERE is_of(name, number, lock_name, horizon_of(lock_name))
     UNION ALL
-    SELECT tableoid, ctid, xmax FROM memo
+    SELECT tableoid, ctid, xmax FROM expiring_value
     WHERE request ?| '{kind,result}' AND kind = coalesce(request->>'kind', 'result')
       AND key = lock_name AND (until > clock_timestamp() OR request->>'do' <> 'forget')
     OFFSET 0) claims WHERE NOT is_free(claims.tableoid, claims.ctid, claims.xmax));
@@ -306,7 +306,7 @@ BEGIN
     WHEN 'result_remaining' THEN reply := result_remaining(request->>'key', clock);
     WHEN 'read_record' THEN
       reply :=
-        jsonb_build_array(epoch_us(clock) / 1000, get_memo(request->>'kind', request->>'name'));
+        jsonb_build_array(epoch_us(clock) / 1000, get_value(request->>'kind', request->>'name'));
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE
@@ -315,7 +315,7 @@ BEGIN
         WHEN 'renew' THEN renew(request, clock)
         WHEN 'force_release' THEN force_release(request, clock)
         WHEN 'release_with_result' THEN release_with_result(request, clock)
-        WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
+        WHEN 'recall' THEN to_jsonb(get_value(request->>'kind', request->>'key'))
         WHEN 'write_record' THEN write_record(request, clock)
         WHEN 'forget' THEN forget(request, clock)
         ELSE apply_to_jobs(request, clock)
@@ -347,15 +347,15 @@ AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
 CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
 AS $$ SELECT (extract(epoch FROM $1) * 1000000)::bigint $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.get_memo(text, text) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.get_value(text, text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN (SELECT value FROM memo WHERE kind = $1 AND key = $2 AND until > clock_timestamp());
+  RETURN (SELECT value FROM expiring_value WHERE kind = $1 AND key = $2 AND until > clock_timestamp());
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.set_memo(text, text, text, interval)
+CREATE OR REPLACE FUNCTION distributed_lock.set_value(text, text, text, interval)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO memo VALUES ($1, $2, $3, clock_timestamp() + $4)
+  INSERT INTO expiring_value VALUES ($1, $2, $3, clock_timestamp() + $4)
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
 END $$;
 
@@ -382,7 +382,7 @@ DECLARE
   swept integer := 0;
 BEGIN
   LOOP
-    DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo
+    DELETE FROM expiring_value WHERE ctid = ANY (ARRAY(SELECT ctid FROM expiring_value
       WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
     IF NOT FOUND THEN
       -- `acquire` creates a new horizon if a search is slow again.

@@ -1,4 +1,4 @@
--- The schema of lock-runtime, version 10. Run all of it in one transaction. You can run it again,
+-- The schema of lock-runtime, version 1. Run all of it in one transaction. You can run it again,
 -- also while locks are held.
 DO $$
 BEGIN
@@ -11,7 +11,7 @@ BEGIN
   -- `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
     oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 10) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 1) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
@@ -41,6 +41,9 @@ BEGIN
       PRIMARY KEY (name, token)
     -- VACUUM must not truncate this table, because it would lock the whole table to do so.
     ) WITH (fillfactor = 50, vacuum_truncate = false);
+    -- Index `name || ''` instead of `name`, so that a query can force the planner's choice:
+    -- `name || '' = …` uses this index, and `name = …` uses the primary key.
+    CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
 
     -- One row per process that waits for a lock. `until` is when the row expires. It is NULL (no
     -- expiry) while the lock has no room for another holder, so that the waiting process need not
@@ -54,19 +57,29 @@ BEGIN
       calls bigint NOT NULL,
       since timestamptz NOT NULL,
       until timestamptz,
+      number bigint NOT NULL,
+      ttl interval NOT NULL,
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
+    CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
+
+    -- VACUUM cannot remove deleted rows while a session holds an old snapshot. To skip those rows,
+    -- a search starts at the lock's horizon: no live row of the lock has a lower `holder.fence` or
+    -- `waiter.number`.
+    CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
+      PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
+    CREATE INDEX ON distributed_lock.horizon (number);
 
     -- Values that expire: cached results of `once`, the records of a periodic job, who
     -- force-released a lock, and how a job ended.
-    CREATE TABLE distributed_lock.memo (
+    CREATE TABLE distributed_lock.expiring_value (
       kind text COLLATE "C",
       key text COLLATE "C",
       value text NOT NULL,
       until timestamptz NOT NULL,
       PRIMARY KEY (kind, key)
     ) WITH (vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.memo (until);
+    CREATE INDEX ON distributed_lock.expiring_value (until);
 
     CREATE TABLE distributed_lock.job (
       id uuid PRIMARY KEY,
@@ -96,7 +109,10 @@ BEGIN
       worker text,
       leased_at timestamptz,
       cause text,
-      error text
+      error text,
+      is_started boolean NOT NULL DEFAULT false,
+      -- The number of expired job leases that have used no attempt.
+      stalls bigint NOT NULL DEFAULT 0
     ) WITH (vacuum_truncate = false);
     CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position);
     CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position);
@@ -105,35 +121,7 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
-  -- Check the catalog first: ADD COLUMN IF NOT EXISTS would wait for every transaction that has
-  -- enqueued a job, even if the column exists.
-  IF NOT EXISTS (SELECT FROM pg_attribute
-    WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
-  THEN
-    -- `stalls` counts the expired leases of the job that have used no attempt.
-    ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false,
-      ADD stalls bigint NOT NULL DEFAULT 0;
-  END IF;
-
-  -- VACUUM cannot remove deleted rows while a session holds an old snapshot. To skip those rows, a
-  -- search starts at the lock's horizon: no live row of the lock has a lower `holder.fence` or
-  -- `waiter.number`.
-  IF to_regclass('distributed_lock.horizon') IS NULL THEN
-    CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
-      PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
-    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0,
-      ADD ttl interval NOT NULL DEFAULT '1500 ms';
-    -- Index `name || ''` instead of `name`, so that a query can force the planner's choice:
-    -- `name || '' = …` uses these indexes, and `name = …` uses the primary key.
-    CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
-    CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
-  END IF;
-
-  IF to_regclass('distributed_lock.horizon_number_idx') IS NULL THEN
-    CREATE INDEX horizon_number_idx ON distributed_lock.horizon (number);
-  END IF;
-
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (10, 10);
+  INSERT INTO distributed_lock.version VALUES (1, 1);
 END $$;
 
