@@ -122,8 +122,8 @@ pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &st
 
 /// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
 /// the last attempt or no worker could run them.
-pub(super) fn dead_lettered(calls: &[Uuid]) {
-    for ticket in calls {
+pub(super) fn dead_lettered(tickets: &[Uuid]) {
+    for ticket in tickets {
         error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
     }
 }

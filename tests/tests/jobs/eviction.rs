@@ -83,10 +83,10 @@ async fn without_an_index_every_job_runs_in_its_order() {
 async fn jobs_without_a_record_or_a_payload_are_dead_letters_and_the_queue_goes_on() {
     let traces = Traces::of_process();
     for keys in [
-        &["calls"][..],
+        &["jobs"][..],
         &["payloads"],
-        &["calls", "payloads", "groups"],
-        &["calls", "payloads", "pending"],
+        &["jobs", "payloads", "groups"],
+        &["jobs", "payloads", "pending"],
     ] {
         assert_eq!(evict(keys).await, 4);
     }

@@ -115,7 +115,7 @@ async fn jobs_that_were_replicated_outlive_the_death_of_their_master() {
     let shop = Shop::at(&group.url()).await;
     let tickets = shop.store("a", 5).await;
     eventually("the replica has the calls", LATE, async || {
-        let calls = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:calls"]);
+        let calls = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:jobs"]);
         calls.trim() == "5"
     })
     .await;

@@ -80,7 +80,7 @@ pub(super) enum Request<'a> {
         token: Uuid,
         notify: bool,
         #[serde(flatten)]
-        result: Outcome<'a>,
+        result: Settlement<'a>,
     },
     MakeDue {
         id: Uuid,
@@ -171,7 +171,7 @@ impl<'a> Request<'a> {
 /// A [`JobResult`] as the SQL function `settle` reads it.
 #[derive(Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-pub(super) enum Outcome<'a> {
+pub(super) enum Settlement<'a> {
     Done,
     #[serde(rename = "handed back")]
     HandedBack,
@@ -196,7 +196,7 @@ pub(super) enum Outcome<'a> {
     },
 }
 
-impl<'a> From<&'a JobResult> for Outcome<'a> {
+impl<'a> From<&'a JobResult> for Settlement<'a> {
     fn from(result: &'a JobResult) -> Self {
         match result {
             JobResult::Done => Self::Done,

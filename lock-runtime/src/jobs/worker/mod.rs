@@ -84,8 +84,8 @@ impl Worker {
     /// The worker starts the next job as soon as a body has succeeded. But the queue counts the
     /// successful job as running until its lock is released and its result is stored. So the queue
     /// can report up to twice this many running jobs.
-    pub fn concurrency(mut self, calls: usize) -> Self {
-        self.concurrency = calls;
+    pub fn concurrency(mut self, jobs: usize) -> Self {
+        self.concurrency = jobs;
         self
     }
 
@@ -183,14 +183,14 @@ async fn report_counts(manager: LockManager) {
         // Ignore errors: the worker's poll loop logs outages.
         if let Ok(counts) = manager.queue().counts().await {
             // These counts must be in the order of `metrics::QUEUE_STATES`.
-            let calls = [
+            let jobs = [
                 counts.due,
                 counts.delayed,
                 counts.running,
                 counts.unsupported,
                 counts.dead,
             ];
-            crate::telemetry::metrics::queue(Some((calls, counts.oldest_due.unwrap_or_default())));
+            crate::telemetry::metrics::queue(Some((jobs, counts.oldest_due.unwrap_or_default())));
         }
     }
 }

@@ -111,7 +111,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     };
     if timeout(worker.grace, grace).await.is_err() {
         tracing::warn!(
-            calls = running.len(),
+            jobs = running.len(),
             "the worker's grace period has expired; the running bodies are dropped, and their jobs will run again"
         );
         if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {

@@ -1,12 +1,12 @@
--- Enqueues a job. ARGV from 3 on: id, group, payload, delay, maximum attempts, queue size limit.
+-- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit.
 -- Returns {1}, or {0, number of jobs} if the queue is full.
-local id, group = ARGV[3], ARGV[4]
-if redis.call('HGET', CALLS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
+local id, group = ARGV[1], ARGV[2]
+if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
 local count =
   redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
-if count >= tonumber(ARGV[8]) then
+if count >= tonumber(ARGV[6]) then
   return {0, count}
 end
 -- Only the final HSET changes anything: it stores the payload. The commands before it are no-ops
@@ -15,16 +15,16 @@ end
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)
-  or refused('HSET', PAYLOADS, id, ARGV[5])
+  or refused('HSET', PAYLOADS, id, ARGV[3])
 if denied then
   return denied
 end
 local record = {
   group = group,
   stored = now,
-  due = now + tonumber(ARGV[6]),
-  delay = tonumber(ARGV[6]),
-  attempts = tonumber(ARGV[7]),
+  due = now + tonumber(ARGV[4]),
+  delay = tonumber(ARGV[4]),
+  attempts = tonumber(ARGV[5]),
   tried = 0,
   for_lock = 1,
 }

@@ -1,13 +1,13 @@
--- Extends job leases. ARGV from 3 on: the lease duration, then each job's id and lease token.
+-- Extends job leases. ARGV: the lease duration, then each job's id and lease token.
 -- Returns one number per job: 1 if its lease was extended, or 0 if the token no longer holds the
 -- job.
-local lease = tonumber(ARGV[3])
+local lease = tonumber(ARGV[1])
 local refusal = begin()
 if refusal then
   return refusal
 end
 local replies = {}
-for i = 4, #ARGV, 2 do
+for i = 2, #ARGV, 2 do
   local id = ARGV[i]
   if redis.call('HGET', LEASES, ARGV[i + 1]) == id then
     redis.call('ZADD', RUNNING, now + lease, id)

@@ -1,7 +1,7 @@
--- Looks up the job with the id ARGV[3]. Returns {state, time, record, payload} if the job is still
+-- Looks up the job with the id ARGV[1]. Returns {state, time, record, payload} if the job is still
 -- stored. Otherwise returns 1 (done), 2 (cancelled) or 0 (unknown id).
-local id = ARGV[3]
-local text = redis.call('HGET', CALLS, id)
+local id = ARGV[1]
+local text = redis.call('HGET', JOBS, id)
 if not text then
   return is_remembered('d:' .. id) and 1 or is_remembered('c:' .. id) and 2 or 0
 end

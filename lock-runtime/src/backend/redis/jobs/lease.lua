@@ -1,17 +1,17 @@
--- Leases due jobs to a worker. ARGV, after the channel and duration that `lib.lua` reads:
---   3      job lease duration
---   4      maximum retry delay
---   5      owner label
---   6, 7   number and kind ('soonest', 'latest') of upcoming jobs to return
---   8      attempts allowed if a job's worker dies, even if the job's own limit is lower
---   9      worker id
---   10     position of the last unsupported job that the worker has checked
---   11     number of unsupported jobs to return
---   12     how long a job may stay unsupported before it becomes a dead letter
---   13     prefix for the error text of such a dead letter
---   14     how many times a job's lease may expire without using an attempt
---   15     number of jobs that other workers marked unsupported but this worker can run
---   16...  the ids of those jobs, then one lease token for each job that may be leased
+-- Leases due jobs to a worker. ARGV:
+--   1      job lease duration
+--   2      maximum retry delay
+--   3      owner label
+--   4, 5   number and kind ('soonest', 'latest') of upcoming jobs to return
+--   6      attempts allowed if a job's worker dies, even if the job's own limit is lower
+--   7      worker id
+--   8      position of the last unsupported job that the worker has checked
+--   9      number of unsupported jobs to return
+--   10     how long a job may stay unsupported before it becomes a dead letter
+--   11     prefix for the error text of such a dead letter
+--   12     how many times a job's lease may expire without using an attempt
+--   13     number of jobs that other workers marked unsupported but this worker can run
+--   14...  the ids of those jobs, then one lease token for each job that may be leased
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
@@ -19,13 +19,13 @@
 --   upcoming     {id, group}
 --   unsupported  {id, position, payload}
 local lease, max_delay, worker, upcoming =
-  tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
-local is_latest, min_attempts = ARGV[7] == 'latest', tonumber(ARGV[8])
-local worker_id, last_checked, check_limit = ARGV[9], ARGV[10], tonumber(ARGV[11])
-local max_unsupported, error_prefix = tonumber(ARGV[12]), ARGV[13]
-local max_stalls = tonumber(ARGV[14])
-local SUPPORTED = 16
-local TOKENS = SUPPORTED + tonumber(ARGV[15])
+  tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local is_latest, min_attempts = ARGV[5] == 'latest', tonumber(ARGV[6])
+local worker_id, last_checked, check_limit = ARGV[7], ARGV[8], tonumber(ARGV[9])
+local max_unsupported, error_prefix = tonumber(ARGV[10]), ARGV[11]
+local max_stalls = tonumber(ARGV[12])
+local SUPPORTED = 14
+local TOKENS = SUPPORTED + tonumber(ARGV[13])
 -- A worker that sends no request for this many ms is considered dead.
 local WORKER_MEMORY = 60000
 local refusal = begin()

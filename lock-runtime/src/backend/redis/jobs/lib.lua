@@ -3,7 +3,7 @@
 -- arguments.
 --
 -- KEYS, all in one slot:
--- - `calls` (hash): id -> JSON record with these fields:
+-- - `jobs` (hash): id -> JSON record with these fields:
 --   - group, error, stored (time), due (time), delay (ms), attempts (maximum), tried (so far)
 --   - for_lock: 1 if the job waits for its lock
 --   - previous: id of the preceding job in the group, if any
@@ -26,16 +26,19 @@
 -- - `unsupported` (zset): id -> position, a unique time in microseconds at which the job became
 --   unsupported
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
--- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
--- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
--- They fit in cjson's precision of 14 digits.
+--
+-- The prelude removes the first two arguments, so each script numbers its own from 1:
+-- - the workers' channel. With ':' .. id appended, it announces the end of that job.
+-- - how many ms an ended job stays in `ended`
+-- Times are ms since 1970. They fit in cjson's precision of 14 digits.
 --
 -- A script applies either all of its writes or none. It reads first, and only its first write can
 -- fail, in which case the script returns that error.
-local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
+local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
-local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
+local CHANNEL = table.remove(ARGV, 1)
+local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
 local LEASE_MEMORY = 60000
 -- A script adds no more jobs to its reply once their payloads total this many bytes.
@@ -60,12 +63,12 @@ local function begin()
 end
 
 local function read(id)
-  local text = redis.call('HGET', CALLS, id)
+  local text = redis.call('HGET', JOBS, id)
   return text and cjson.decode(text)
 end
 
 local function write(id, record)
-  redis.call('HSET', CALLS, id, cjson.encode(record))
+  redis.call('HSET', JOBS, id, cjson.encode(record))
 end
 
 -- Wakes the workers. If the Redis user lacks permission for the channel, the workers poll instead.
@@ -186,7 +189,7 @@ end
 -- cancelled. Returns true if the group's next job may now be leasable.
 local function finish(id, record, kind, how)
   local has_due = leave(id, record, how)
-  redis.call('HDEL', CALLS, id)
+  redis.call('HDEL', JOBS, id)
   redis.call('HDEL', PAYLOADS, id)
   remember(kind .. id, ENDED_MEMORY)
   notify_end(id)

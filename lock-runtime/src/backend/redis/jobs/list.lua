@@ -1,6 +1,6 @@
--- Lists jobs. ARGV from 3 on: state, offset, limit. Returns {id, time, record, payload} for each
+-- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each
 -- job. Selects by rank, so a large offset is not slow.
-local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
+local state, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false
 if state == 'due' then
@@ -32,7 +32,7 @@ for i = 1, #found, 2 do
   if state == 'unsupported' then
     when = when / 1000
   end
-  page[#page + 1] = {id, when, redis.call('HGET', CALLS, id), payload}
+  page[#page + 1] = {id, when, redis.call('HGET', JOBS, id), payload}
   bytes = bytes + #payload
   if bytes >= MAX_REPLY_BYTES then
     break

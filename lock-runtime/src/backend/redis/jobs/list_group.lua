@@ -1,4 +1,4 @@
--- Lists the first jobs of a group. ARGV from 3 on: group, limit, cursor, count.
+-- Lists the first jobs of a group. ARGV: group, limit, cursor, count.
 --
 -- GROUPS stores only a group's last job, so the script walks backwards to find the first one, and
 -- counts the jobs on the way. To avoid blocking the server, it stops after MAX_WALKED jobs and
@@ -7,7 +7,7 @@
 --
 -- Once the walk reaches the first job, the script returns {count, jobs}. Each job is {id, the
 -- result of `describe`}.
-local group, limit, id, count = ARGV[3], tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
+local group, limit, id, count = ARGV[1], tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
 local MAX_WALKED = 2000
 
 local record = read(id)
@@ -31,7 +31,7 @@ while record.previous do
 end
 local jobs, bytes = {}, 0
 while id and #jobs < limit and bytes < MAX_REPLY_BYTES do
-  local job = describe(id, redis.call('HGET', CALLS, id))
+  local job = describe(id, redis.call('HGET', JOBS, id))
   jobs[#jobs + 1] = {id, job}
   bytes = bytes + #job[4]
   id = redis.call('HGET', NEXTS, id)

@@ -37,7 +37,7 @@ use crate::key::RESERVED_PREFIX;
 
 /// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
 const KEYS: [&str; 12] = [
-    "calls",
+    "jobs",
     "payloads",
     "groups",
     "nexts",
@@ -137,9 +137,9 @@ impl JobStore for RedisJobStore {
     }
 
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
-        let call = (job.id.to_string(), &job.group, &job.payload);
+        let fields = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
-        let script = self.call(&ENQUEUE).arg(call).arg(limits);
+        let script = self.call(&ENQUEUE).arg(fields).arg(limits);
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
@@ -147,8 +147,8 @@ impl JobStore for RedisJobStore {
         Box::pin(async move {
             let script = self.call(&HAS_UNFINISHED).arg(group);
             let deadline = crate::backend::deadline(&self.background, timeout)?;
-            let [calls, _, groups, ..] = &self.keys;
-            let last_job = match self.servers.run_unsplit(calls, &script, &deadline).await? {
+            let [jobs, _, groups, ..] = &self.keys;
+            let last_job = match self.servers.run_unsplit(jobs, &script, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // `None` means that the script did not run, because a slot migration has spread its

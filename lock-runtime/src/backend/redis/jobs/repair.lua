@@ -22,18 +22,18 @@ local function size(command, key)
 end
 
 local function is_damaged()
-  local calls, payloads, groups, nexts =
-    size('HLEN', CALLS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
+  local jobs, payloads, groups, nexts =
+    size('HLEN', JOBS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
   local pending, heads, running =
     size('ZCARD', PENDING), size('ZCARD', HEADS), size('ZCARD', RUNNING)
   local unsupported, dead = size('ZCARD', UNSUPPORTED), size('ZCARD', DEAD)
-  if not (calls and payloads and groups and nexts and pending and heads and running and unsupported
+  if not (jobs and payloads and groups and nexts and pending and heads and running and unsupported
     and dead)
   then
     return false
   end
   local unfinished = pending + running + unsupported
-  return calls ~= payloads or calls ~= unfinished + dead or groups ~= heads + running + unsupported
+  return jobs ~= payloads or jobs ~= unfinished + dead or groups ~= heads + running + unsupported
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
@@ -168,9 +168,9 @@ local function phases(progress)
       scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true,
       then_delete = {GROUPS, NEXTS, PENDING, HEADS}
     },
-    {scan = 'HSCAN', key = CALLS, visit = index},
-    {scan = 'HSCAN', key = CALLS, visit = index_last},
-    {scan = 'HSCAN', key = CALLS, visit = bury_without_payload},
+    {scan = 'HSCAN', key = JOBS, visit = index},
+    {scan = 'HSCAN', key = JOBS, visit = index_last},
+    {scan = 'HSCAN', key = JOBS, visit = bury_without_payload},
     {scan = 'ZSCAN', key = RUNNING, visit = extend},
   }
 end

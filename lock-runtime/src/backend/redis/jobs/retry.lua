@@ -1,5 +1,5 @@
--- Requeues a dead job. ARGV from 3 on: id, request id. Returns 1 if the job was dead, else 0.
-local id, request = ARGV[3], 's:' .. ARGV[4]
+-- Requeues a dead job. ARGV: id, request id. Returns 1 if the job was dead, else 0.
+local id, request = ARGV[1], 's:' .. ARGV[2]
 -- Ignore a resent request. Otherwise it would requeue a job that has died again in the meantime.
 if is_remembered(request) then
   return 1

@@ -12,9 +12,9 @@ macro_rules! script {
     };
 }
 
-/// Repairs the next batch of job queue entries after Redis evicted a key. `ARGV[3]` identifies the
+/// Repairs the next batch of job queue entries after Redis evicted a key. `ARGV[1]` identifies the
 /// client.
-pub(super) static REPAIR: LuaScript = script!(@whole "return repair(ARGV[3])");
+pub(super) static REPAIR: LuaScript = script!(@whole "return repair(ARGV[1])");
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static LEASE: LuaScript = script!("lease.lua");

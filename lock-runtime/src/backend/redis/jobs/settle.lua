@@ -1,10 +1,10 @@
--- Records a job's result. ARGV from 3 on: id, token, 1 to notify the workers, result, and then,
+-- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then,
 -- depending on the result:
 --   'dead', 'unsupported'  cause, error
 --   'postponed'            delay, 1 if the job waits for its lock, error
 --   'retry'                as for 'postponed', then the cause to record if no attempt is left
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
-local id, token, must_notify, result = ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6]
+local id, token, must_notify, result = ARGV[1], ARGV[2], ARGV[3] == '1', ARGV[4]
 local record = read(id)
 
 if result == 'done' then
@@ -43,10 +43,10 @@ if result == 'done' then
   has_due = finish(id, record, 'd:', record.token == token and 'done' or 'ended')
 elseif result == 'dead' then
   record.tried = record.tried + 1
-  has_due = dead_letter(id, record, ARGV[7], ARGV[8], 'dead')
+  has_due = dead_letter(id, record, ARGV[5], ARGV[6], 'dead')
 elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
-  record.unsupported, record.error = ARGV[7], ARGV[8]
+  record.unsupported, record.error = ARGV[5], ARGV[6]
   write(id, record)
   -- Each worker has a cursor into the list of unsupported jobs. Put this job after all jobs and
   -- cursors, even if the clock was set back, so that no worker skips it.
@@ -65,11 +65,11 @@ else
   local is_attempt = result == 'retry'
   record.tried = record.tried + (is_attempt and 1 or 0)
   if is_attempt and record.tried >= record.attempts then
-    has_due = dead_letter(id, record, ARGV[10], ARGV[9], 'exhausted')
+    has_due = dead_letter(id, record, ARGV[8], ARGV[7], 'exhausted')
     reply = 2
   else
     end_lease(id, record, result)
-    record.due, record.for_lock, record.error = now + tonumber(ARGV[7]), tonumber(ARGV[8]), ARGV[9]
+    record.due, record.for_lock, record.error = now + tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7]
     wait(id, record, true)
     has_due = true
   end

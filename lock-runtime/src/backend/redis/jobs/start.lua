@@ -1,8 +1,8 @@
--- Marks a job as started, and extends its job lease. ARGV from 3 on: id, token, duration. Returns
+-- Marks a job as started, and extends its job lease. ARGV: id, token, duration. Returns
 -- 1, or 0 if the token no longer holds the job.
-local id = ARGV[3]
+local id = ARGV[1]
 local record = read(id)
-if not record or record.token ~= ARGV[4] then
+if not record or record.token ~= ARGV[2] then
   return 0
 end
 local refusal = begin()
@@ -11,5 +11,5 @@ if refusal then
 end
 record.started = 1
 write(id, record)
-redis.call('ZADD', RUNNING, now + tonumber(ARGV[5]), id)
+redis.call('ZADD', RUNNING, now + tonumber(ARGV[3]), id)
 return 1

@@ -445,7 +445,7 @@ async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them
 async fn many_jobs_without_a_record_are_retried_in_their_order_also_without_the_set_of_the_dead() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("calls")]), 1);
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("jobs")]), 1);
     let reply = store.lease(&request(&[]), LONG).await.unwrap();
     assert_eq!(reply.lost_to_eviction, Some(1_200));
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("dead")]), 1);
