@@ -10,13 +10,33 @@ use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.
 ///
-/// The message names the lock and says what to do. Prefer the predicates, such as
-/// [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new version may add
-/// variants.
+/// The message names the lock and the usual remedy; each variant's documentation says more. Prefer
+/// the predicates, such as [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new
+/// version may add variants.
+///
+/// ```
+/// use lock_runtime::LockError;
+///
+/// fn advice(error: &LockError) -> &'static str {
+///     if error.is_conflict() || error.is_unavailable() {
+///         "nothing ran, so try again later"
+///     } else if error.is_lost() {
+///         "the body may have run in part"
+///     } else {
+///         "read the message"
+///     }
+/// }
+/// assert_eq!(advice(&LockError::conflict("order:7")), "nothing ran, so try again later");
+/// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another caller holds the lock. The body did not run. Retry later, or wait longer.
+    /// Another caller holds the lock. The body did not run. Retry later, or let the call wait with
+    /// `on_conflict = "retry"` and a longer `wait`.
+    ///
+    /// On PostgreSQL, an open tied transaction keeps its lock held. If your code opened it before
+    /// this call, the two wait for each other: commit first, or take the lock once around the whole
+    /// transaction.
     #[error(
         "lock `{key}` is held by {}{}; {}",
         held_by(.holder.as_deref()),
@@ -46,10 +66,12 @@ pub enum LockError {
         source: Option<Box<dyn Error + Send + Sync>>,
     },
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
-    /// the loss, its result was discarded. Check the body's last writes.
-    #[error(
-        "the lease on lock `{key}` was lost ({reason}); unless a database transaction was tied to the lease, the holder may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
-    )]
+    /// the loss, its result was discarded.
+    ///
+    /// Unless its transaction was tied to the lease, the body may have written data without holding
+    /// the lock. Check its last writes, and use the [fencing token](crate::Fence) to reject late
+    /// ones.
+    #[error("the lease on lock `{key}` was lost ({reason}); check the holder's last writes")]
     #[non_exhaustive]
     Lost {
         /// The lock that was lost.
@@ -59,10 +81,13 @@ pub enum LockError {
     },
     /// This call is nested in a locked body that already holds the same lock, so waiting for it
     /// would deadlock. Share the lease with `reentrant`, or use another key.
-    #[error(
-        "lock `{key}` is already held by the surrounding body, so this call would wait for itself; {}",
-        after_reentry(*.wants_more)
-    )]
+    ///
+    /// A nested call cannot share a lease if it needs more than the body holds. Make the outer
+    /// function lock all the keys, without `shared` or `permits`.
+    ///
+    /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
+    /// function and its lock. Put `#[distributed_lock]` above that macro.
+    #[error("lock `{key}` is already held by the surrounding body; {}", after_reentry(*.wants_more))]
     #[non_exhaustive]
     Reentered {
         /// The requested lock.
@@ -72,20 +97,18 @@ pub enum LockError {
         wants_more: bool,
     },
     /// The call specifies no manager, and none is installed. Call
-    /// [`install`](crate::LockManager::install) at application startup.
-    #[error(
-        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute; in a test, write `let _guard = manager.set_default();`, which applies only to the test's own thread",
-        for_key(.key.as_ref())
-    )]
+    /// [`install`](crate::LockManager::install) at application startup, or write `manager = …` in
+    /// the attribute. In a test, use [`set_default`](crate::LockManager::set_default), which
+    /// applies only to the test's own thread.
+    #[error("no lock manager{}; call `install` at startup, or `set_default` in a test", for_key(.key.as_ref()))]
     #[non_exhaustive]
     NoManager {
         /// The requested lock.
         key: Option<Key>,
     },
-    /// [`install`](crate::LockManager::install) was called a second time in this process.
-    #[error(
-        "a lock manager is already installed in this process; call `install` only once, and select any other manager with `manager = …` in the attribute"
-    )]
+    /// [`install`](crate::LockManager::install) was called a second time in this process. Select
+    /// any other manager with `manager = …` in the attribute.
+    #[error("a lock manager is already installed; call `install` only once")]
     AlreadyInstalled,
     /// The key is empty, too long, or reserved for this library.
     #[error("invalid lock key `{key}`: {reason}")]
@@ -117,20 +140,17 @@ pub enum LockError {
         reason: String,
     },
     /// The backend already stores something other than a lock under this key. That value was not
-    /// changed.
-    #[error(
-        "the backend holds a value of another type under the key of lock `{key}`, so the key cannot be used as a lock (the value was not changed); check whether another program uses this key, or use another key or namespace"
-    )]
+    /// changed. Another program probably uses the key.
+    #[error("the key of lock `{key}` holds a value of another type; use another key or namespace")]
     #[non_exhaustive]
     WrongType {
         /// The requested lock.
         key: Key,
     },
-    /// The job was not enqueued, because the queue is full. The body did not run.
+    /// The job was not enqueued, because the queue is full. The body did not run. The limit is
+    /// [`max_jobs`](crate::LockManagerBuilder::max_jobs).
     #[cfg(feature = "queue")]
-    #[error(
-        "the job for lock `{key}` was not enqueued, because the queue is full: it already has {stored} jobs; check that workers are running, or raise the limit with `LockManagerBuilder::max_jobs`"
-    )]
+    #[error("the queue is full ({stored} jobs) for lock `{key}`; start workers, or raise `max_jobs`")]
     #[non_exhaustive]
     QueueFull {
         /// The requested lock.
@@ -138,11 +158,11 @@ pub enum LockError {
         /// The number of jobs in the queue.
         stored: u64,
     },
-    /// The job was not enqueued, because its arguments are too large. The body did not run.
+    /// The job was not enqueued, because its arguments are too large. The body did not run. Pass an
+    /// identifier instead of the data, or raise
+    /// [`max_job_size`](crate::LockManagerBuilder::max_job_size).
     #[cfg(feature = "queue")]
-    #[error(
-        "the job for lock `{key}` was not enqueued: its JSON is {bytes} bytes long, and the limit is {limit}; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_job_size`"
-    )]
+    #[error("the job for lock `{key}` has {bytes} bytes, but `max_job_size` is {limit}")]
     #[non_exhaustive]
     JobTooLarge {
         /// The requested lock.
@@ -153,11 +173,10 @@ pub enum LockError {
         limit: usize,
     },
     /// The job was not enqueued, because an argument does not survive serialization and
-    /// deserialization unchanged. The body did not run.
+    /// deserialization unchanged. The body did not run. Check the argument's `Serialize` and
+    /// `Deserialize` implementations.
     #[cfg(feature = "queue")]
-    #[error(
-        "the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back; check the argument's `Serialize` and `Deserialize` implementations"
-    )]
+    #[error("the argument `{argument}` of the job for lock `{key}` cannot be serialized and read back")]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -191,10 +210,12 @@ pub enum LockError {
     },
     /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or
     /// could not be serialized. The body did not run.
+    ///
+    /// If it is safe to run the function again, delete the result with
+    /// [`forget`](crate::LockManager::forget) or `distributed-lock forget`. Otherwise use another
+    /// key.
     #[cfg(feature = "once")]
-    #[error(
-        "the cached result of lock `{key}` cannot be read as the type that this function returns; if it is safe to run the function again, delete the cached result with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
-    )]
+    #[error("the cached result of lock `{key}` cannot be read; `forget` it if the call may run again")]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
@@ -211,8 +232,9 @@ pub enum LockError {
         reason: String,
     },
     /// The manager is shut down or is shutting down. During a shutdown, bodies that are already
-    /// running can still acquire more locks.
-    #[error("the lock manager is shut down, so it refused the call{}; call `shutdown` only after everything that uses locks has finished", for_key(.key.as_ref()))]
+    /// running can still acquire more locks. Call `shutdown` only after everything else that uses
+    /// locks has finished.
+    #[error("the lock manager is shut down, so it refused the call{}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {
         /// The requested lock, if the error is about one.
@@ -222,17 +244,17 @@ pub enum LockError {
 
 fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.and_then(Holder::open_tie).is_some() {
-        "if your code opened that transaction before this call, the two are waiting for each other: commit before the call, or take the lock once around the whole transaction. Otherwise, retry later"
+        "commit that transaction first, or retry later"
     } else {
-        "retry later, or wait longer (`wait`, with `on_conflict = \"retry\"`)"
+        "retry later, or wait longer"
     }
 }
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "the call cannot share the lease, because it needs more than that body holds (an additional key, or exclusive access). Make the outer function lock all the keys, without `shared` or `permits`, and add `reentrant` to the inner function"
+        "make that body lock all the keys exclusively, and add `reentrant`"
     } else {
-        "add `reentrant` to the inner call to share the lease, or use another key. If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the function and its lock: put `#[distributed_lock]` above that macro"
+        "add `reentrant` to the inner call, or use another key"
     }
 }
 

@@ -93,9 +93,9 @@ impl OpenTie {
     fn describe(&self) -> String {
         let process = self.process();
         format!(
-            "an open tied transaction ({process}) that must commit or roll back first; it is tied to a lease that was acquired by the function `{}` in the process `{}` and ended {:?} ago",
-            self.function(),
+            "an open tied transaction ({process}) of `{}` in `{}`, whose lease ended {:?} ago",
             self.owner(),
+            self.function(),
             self.overdue
         )
     }

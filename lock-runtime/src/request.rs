@@ -13,8 +13,21 @@ use crate::manager::LockManager;
 use crate::once::record::Fingerprint;
 use crate::options::CallOptions;
 
-/// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
-/// the same options as the attribute.
+/// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]).
+///
+/// Its options are named like those of the attribute, with these differences:
+///
+/// | attribute | request |
+/// | --- | --- |
+/// | `on_conflict = "retry"` | the default: [`acquire`](Self::acquire) and [`run`](Self::run) wait |
+/// | `on_conflict = "fail"`, the default | `wait(Duration::ZERO)` |
+/// | `on_conflict = "skip"` | [`try_acquire`](Self::try_acquire), which does not wait in an outage |
+/// | `wait = "forever"` | [`wait_forever`](Self::wait_forever) |
+/// | `renew = "2s"`, `renew = false` | [`renew_every`](Self::renew_every), [`never_renew`](Self::never_renew) |
+/// | `on_lost = "continue"` | [`continue_when_lost`](Self::continue_when_lost) |
+/// | `once = "24h"` | `run_once` |
+/// | `keys = list`; an empty list runs the body without a lock | [`lock_all`](LockManager::lock_all); an empty list is an error |
+/// | `on_conflict = "queue"`, `compensate` | none |
 ///
 /// ```
 /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {

@@ -155,9 +155,9 @@ mod recorded {
     #[cfg(feature = "queue")]
     pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
-            #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 calls")]
-            let calls = counts.map_or(f64::NAN, |(calls, _)| calls[index] as f64);
-            ::metrics::gauge!(QUEUE_JOBS, "state" => state).set(calls);
+            #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 jobs")]
+            let jobs = counts.map_or(f64::NAN, |(jobs, _)| jobs[index] as f64);
+            ::metrics::gauge!(QUEUE_JOBS, "state" => state).set(jobs);
         }
         ::metrics::gauge!(QUEUE_OLDEST_DUE_AGE)
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
