@@ -54,6 +54,14 @@ impl LeaseStore {
     /// Sends no request. If the namespace is invalid or missing, or access is denied, each acquire
     /// fails with [`LockError::Unavailable`](lock_runtime::LockError::Unavailable), which says how
     /// to fix it.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kube::Client) -> Result<(), lock_runtime::LockError> {
+    /// let store = lock_kubernetes::LeaseStore::new(client, "shop");
+    /// let locks = lock_runtime::LockManager::builder().store(store).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn new(client: kube::Client, namespace: impl Into<String>) -> Self {
         Self(Arc::new(Inner {
             api: Api::new(client, namespace.into()),

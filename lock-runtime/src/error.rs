@@ -260,12 +260,24 @@ fn after_reentry(wants_more: bool) -> &'static str {
 
 impl LockError {
     /// Creates a [`Conflict`](Self::Conflict) without a holder, for tests of your error handling.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// assert!(LockError::conflict("order:7").is_conflict());
+    /// ```
     #[must_use]
     pub fn conflict(key: impl Into<Key>) -> Self {
         Self::held_by(&key.into().into(), Duration::ZERO, None)
     }
 
     /// Creates a [`Lost`](Self::Lost), for tests of your error handling.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, LostReason};
+    ///
+    /// assert!(LockError::lost("order:7", LostReason::Expired).is_lost());
+    /// ```
     #[must_use]
     pub fn lost(key: impl Into<Key>, reason: LostReason) -> Self {
         let key = key.into();
@@ -274,6 +286,12 @@ impl LockError {
 
     /// Creates an [`Unavailable`](Self::Unavailable) without a key, for tests of your error
     /// handling.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// assert!(LockError::unavailable("connection refused").is_unavailable());
+    /// ```
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::backend(None, reason, None)
@@ -298,6 +316,19 @@ impl LockError {
     }
 
     /// Returns true if another caller holds the lock. A later call may succeed.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let _held = locks.lock("order:7").acquire().await?;
+    /// let second = locks.lock("order:7").wait(Duration::ZERO).acquire().await;
+    /// assert!(second.is_err_and(|error| error.is_conflict()));
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Conflict { .. })
@@ -305,18 +336,53 @@ impl LockError {
 
     /// Returns true if the backend does not reply or refuses requests, or if the manager is shut
     /// down.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// locks.shutdown(Duration::ZERO).await;
+    /// let refused = locks.lock("order:7").acquire().await;
+    /// assert!(refused.is_err_and(|error| error.is_unavailable()));
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. } | Self::ShutDown { .. })
     }
 
     /// Returns true if the lease was lost before the body ended.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// locks.force_release("order:7").await?;
+    /// assert!(guard.release().await.is_err_and(|error| error.is_lost()));
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_lost(&self) -> bool {
         matches!(self, Self::Lost { .. })
     }
 
     /// Returns true if the call is nested in a locked body that already holds the same lock.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let inner = locks.lock("order:7").run(async {});
+    /// let inner = locks.lock("order:7").run(inner).await?;
+    /// assert!(inner.is_err_and(|error| error.is_reentered()));
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_reentered(&self) -> bool {
         matches!(self, Self::Reentered { .. })
@@ -325,6 +391,15 @@ impl LockError {
     /// Returns who held the lock at the call's last attempt, including the owner label and the
     /// remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the
     /// backend did not report the holder.
+    ///
+    /// ```
+    /// # async fn example(error: lock_runtime::LockError) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(holder) = error.holder() {
+    ///     println!("held by {} for {:?} more", holder.owner(), holder.remaining());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn holder(&self) -> Option<&Holder> {
         match self {
@@ -344,6 +419,13 @@ impl LockError {
     }
 
     /// Why the lease was lost; `None` for all other errors.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, LostReason};
+    ///
+    /// let error = LockError::lost("order:7", LostReason::Taken);
+    /// assert_eq!(error.lost_reason(), Some(LostReason::Taken));
+    /// ```
     #[must_use]
     pub fn lost_reason(&self) -> Option<LostReason> {
         match self {
@@ -353,6 +435,13 @@ impl LockError {
     }
 
     /// Returns the key of the affected lock, if any.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// let error = LockError::conflict("order:7");
+    /// assert_eq!(error.key().map(|key| key.as_str()), Some("order:7"));
+    /// ```
     #[must_use]
     pub fn key(&self) -> Option<&Key> {
         match self {

@@ -16,17 +16,41 @@ use std::fmt;
 ///
 /// The idea is from Martin Kleppmann ("How to do distributed locking", 2016), and the Redis
 /// documentation on distributed locks recommends it.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = lock_runtime::LockManager::in_memory();
+/// let guard = locks.lock("order:7").acquire().await?;
+/// let first = guard.fence();
+/// guard.release().await?;
+/// assert!(locks.lock("order:7").acquire().await?.fence() > first);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fence(u64);
 
 impl Fence {
     /// Creates a fencing token, for a [`LockStore`](crate::store::LockStore) or a test.
+    ///
+    /// ```
+    /// use lock_runtime::Fence;
+    ///
+    /// assert!(Fence::new(2) > Fence::new(1));
+    /// ```
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
     /// Returns the fencing token as a number.
+    ///
+    /// ```
+    /// use lock_runtime::Fence;
+    ///
+    /// assert_eq!(Fence::new(7).get(), 7);
+    /// ```
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

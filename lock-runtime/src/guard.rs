@@ -21,6 +21,18 @@ use crate::lease::release::ReleaseOutcome;
 /// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
 /// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
 /// set.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = lock_runtime::LockManager::in_memory();
+/// let guard = locks.lock("order:7").acquire().await?;
+/// assert!(locks.inspect("order:7").await?.is_some());
+/// drop(guard);
+/// assert!(locks.inspect("order:7").await?.is_none());
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     handle: LeaseHandle,
@@ -34,18 +46,48 @@ impl LockGuard {
 
     /// Returns the lease, with its key, fencing token and remaining time. A function with
     /// `#[distributed_lock]` has no guard; it gets its lease from [`current()`](crate::current).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// guard.lease().ensure_held()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.handle.lease()
     }
 
     /// Returns the fencing token of this lease.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// let bigint = i64::from(guard.fence());
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn fence(&self) -> Fence {
         self.lease().fence()
     }
 
     /// Renews the lease to its full ttl now. Shorthand for [`Lease::extend`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("import").never_renew().acquire().await?;
+    /// guard.extend().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -59,6 +101,16 @@ impl LockGuard {
     /// A [`reentrant`](crate::LockRequest::reentrant) guard may share its lease with the locked
     /// function in which it was acquired. The lock then stays held until the guard is released and
     /// that function has finished.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

@@ -114,6 +114,18 @@ pub(crate) struct HeldLock {
 }
 
 /// A snapshot of who holds a lock.
+///
+/// ```
+/// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+/// if let Some(holder) = locks.inspect("order:7").await? {
+///     println!("{} is held by {} in {}", holder.key(), holder.owner(), holder.function());
+///     println!("since {:?}, for {:?} more", holder.since(), holder.remaining());
+///     println!("{} calls hold it, and {} wait", holder.shared_by(), holder.waiters());
+///     let is_long_on_purpose = holder.is_leader() || holder.hold_at_least().is_some();
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     key: Key,
@@ -124,6 +136,15 @@ pub struct Holder {
 }
 
 /// A process that waits for a lock. [`Holder::waiting`] lists them.
+///
+/// ```
+/// # async fn example(holder: lock_runtime::Holder) -> Result<(), Box<dyn std::error::Error>> {
+/// for process in holder.waiting().iter().filter(|process| !process.is_standby()) {
+///     println!("{} calls of {} wait in {}", process.calls(), process.owner(), process.function());
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingProcess {
     /// The lock value that the process will store once it gets the lock. Empty if the backend does

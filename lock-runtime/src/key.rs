@@ -54,6 +54,12 @@ impl Key {
     }
 
     /// The encoded key, without the namespace.
+    ///
+    /// ```
+    /// use lock_runtime::Key;
+    ///
+    /// assert_eq!(Key::from("order:7").as_str(), "order:7");
+    /// ```
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.text.get(self.namespace_len..).unwrap_or_default()

@@ -9,6 +9,13 @@ const MAX_KEY_BYTES: usize = 1_024;
 impl Key {
     /// Creates a key from a string without encoding it, and validates it.
     ///
+    /// ```
+    /// use lock_runtime::Key;
+    ///
+    /// assert!(Key::new("order:7").is_ok());
+    /// assert!(Key::new("").is_err());
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidKey`] if the key is empty, has more than 1,024 bytes, or begins with

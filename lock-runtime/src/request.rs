@@ -54,6 +54,15 @@ pub struct LockRequest {
 impl LockManager {
     /// Creates a request for the lock `key`. The key is used as is, and is validated when the lock
     /// is acquired.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[track_caller]
     pub fn lock(&self, key: impl Into<Key>) -> LockRequest {
         self.request_for(key.into().into(), Location::caller())
@@ -103,6 +112,15 @@ impl LockRequest {
     ///
     /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time
     /// series. The name is truncated at its first control character.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").name("order").acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn name(mut self, name: &'static str) -> Self {
         let name = name.split(char::is_control).next().unwrap_or_default();
         self.options = self.options.site(name, name);
@@ -111,6 +129,17 @@ impl LockRequest {
 
     /// Sets how long the lease lives without renewal. Minimum: 100 ms. Default: the manager's ttl
     /// (30 s unless changed).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").ttl(Duration::from_secs(10)).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options = self.options.ttl(ttl);
         self
@@ -119,6 +148,17 @@ impl LockRequest {
     /// Sets how long [`acquire`](Self::acquire) and [`run`](Self::run) wait for a held lock or an
     /// unavailable backend. Zero disables waiting. Default: the manager's
     /// [`default_wait`](crate::LockManagerBuilder::default_wait).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").wait(Duration::from_secs(2)).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn wait(mut self, wait: Duration) -> Self {
         self.options = self.options.wait(wait);
         self
@@ -127,6 +167,15 @@ impl LockRequest {
     /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit for a held lock
     /// or an unavailable backend. During an outage, the request does not fail, but the manager logs
     /// warnings.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").wait_forever().acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn wait_forever(mut self) -> Self {
         self.options = self.options.wait_forever();
         self
@@ -135,6 +184,18 @@ impl LockRequest {
     /// Sets the range of the random delay between the attempts of a waiting request. A notification
     /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms.
     /// Default: 20 ms to 500 ms.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let (min, max) = (Duration::from_millis(50), Duration::from_secs(2));
+    /// let guard = locks.lock("order:7").backoff(min, max).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.options = self.options.backoff(min, max);
         self
@@ -142,6 +203,17 @@ impl LockRequest {
 
     /// Sets how often the lease is renewed. Default: a third of the ttl. At least 1 ms, at most
     /// half of the ttl.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").renew_every(Duration::from_secs(2)).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn renew_every(mut self, period: Duration) -> Self {
         self.options = self.options.renew_every(period);
         self
@@ -149,6 +221,15 @@ impl LockRequest {
 
     /// Turns renewal off: the lease ends after one ttl, unless the holder calls
     /// [`Lease::extend`](crate::Lease::extend).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").never_renew().acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn never_renew(mut self) -> Self {
         self.options = self.options.never_renew();
         self
@@ -157,6 +238,17 @@ impl LockRequest {
     /// Limits how long the lease is renewed, counted from the acquire. After this time the lease is
     /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). Must be at least the ttl.
     /// Default: no limit.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").max_hold(Duration::from_secs(300)).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options = self.options.max_hold(max_hold);
         self
@@ -165,6 +257,19 @@ impl LockRequest {
     /// Keeps the lock held for at least this long after the acquire, even if it is released
     /// earlier. Use this for a scheduled task, so that a machine whose clock is behind does not run
     /// the task again right after it has finished. Default: a release frees the lock immediately.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let minute = Duration::from_secs(60);
+    /// locks.lock("report").hold_at_least(minute).run(async {}).await?;
+    /// assert!(locks.lock("report").try_acquire().await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.options = self.options.hold_at_least(hold_at_least);
         self
@@ -172,16 +277,38 @@ impl LockRequest {
 
     /// Lets this request share the lease of a surrounding body that holds the same lock. By
     /// default, the nested request fails with [`LockError::Reentered`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let inner = locks.lock("order:7").reentrant().run(async { "nested" });
+    /// assert_eq!(locks.lock("order:7").run(inner).await??, "nested");
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn reentrant(mut self) -> Self {
         self.options = self.options.reentrant();
         self
     }
 
     /// Requests a shared (read) lock. Many readers can hold the lock together, or one writer. A
-    /// request without `shared` waits until all readers have released the lock. A waiting
-    /// writer is not overtaken by a reader that starts more than two round trips after it.
+    /// request without `shared` waits until all readers have released the lock. Readers cannot
+    /// starve a waiting writer.
     ///
     /// Cannot be combined with [`permits`](Self::permits), and is not supported with Redlock.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let _first = locks.lock("catalogue").shared().acquire().await?;
+    /// let _second = locks.lock("catalogue").shared().acquire().await?;
+    /// let writer = locks.lock("catalogue").try_acquire().await?;
+    /// assert!(writer.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn shared(mut self) -> Self {
         self.options = self.options.shared();
         self
@@ -194,6 +321,18 @@ impl LockRequest {
     ///
     /// Cannot be combined with [`shared`](Self::shared). With Redlock or a
     /// [`LockStore`](crate::store::LockStore) only 1 is supported, and makes a plain lock.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let export = locks.lock("export").permits(2);
+    /// let _first = export.clone().acquire().await?;
+    /// let _second = export.clone().acquire().await?;
+    /// assert!(export.try_acquire().await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn permits(mut self, permits: u32) -> Self {
         self.options = self.options.permits(permits);
         self
@@ -202,6 +341,23 @@ impl LockRequest {
     /// Lets the body of [`run`](Self::run) continue when the lease is lost. The body can detect the
     /// loss through the lease that [`current()`](crate::current) returns. Default: the body is
     /// dropped.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// # async fn import(_: u32) {}
+    /// let body = async {
+    ///     let mut batch = 0;
+    ///     while batch < 100 && lock_runtime::current().is_some_and(|lease| lease.is_held()) {
+    ///         import(batch).await;
+    ///         batch += 1;
+    ///     }
+    /// };
+    /// locks.lock("import").continue_when_lost().run(body).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn continue_when_lost(mut self) -> Self {
         self.options = self.options.continue_when_lost();
         self
@@ -230,6 +386,17 @@ impl LockRequest {
 
     /// Acquires the lock. If it is held, waits for up to [`wait`](Self::wait).
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// // Only this process works on the order here.
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`LockError::Conflict`] if the lock is still held when the wait ends.
@@ -253,6 +420,18 @@ impl LockRequest {
 
     /// Acquires the lock if it is free. Returns `None` if it is held.
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// match locks.lock("cleanup").try_acquire().await? {
+    ///     Some(_guard) => println!("cleaning up"),
+    ///     None => println!("another process is cleaning up"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// The same as for [`acquire`](Self::acquire) with a wait of zero, except that a conflict is
@@ -274,6 +453,16 @@ impl LockRequest {
     ///
     /// The call may return before the server has confirmed the release: see
     /// [`wait_for_release`](crate::LockManagerBuilder::wait_for_release).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let parcels = locks.lock("order:7").run(async { 2 }).await?;
+    /// assert_eq!(parcels, 2);
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

@@ -105,12 +105,28 @@ impl Leadership {
     /// Returns false as soon as the lease has expired by the local clock, even if the backend does
     /// not reply or this process was paused. Leadership can be lost right after this method returns
     /// true, so protect writes with the [fencing token](Lease::fence).
+    ///
+    /// ```
+    /// # async fn example(leadership: lock_runtime::Leadership) -> Result<(), Box<dyn std::error::Error>> {
+    /// let role = if leadership.is_leader() { "leader" } else { "standby" };
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.lease().is_some()
     }
 
     /// Returns the leader's lease, or `None` if this replica is not the leader.
+    ///
+    /// ```
+    /// # async fn example(leadership: lock_runtime::Leadership) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(lease) = leadership.lease() {
+    ///     println!("leading with fencing token {}", lease.fence());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         self.campaign.0.lease()
@@ -126,6 +142,14 @@ impl Leadership {
     ///
     /// A resignation or a shutdown is final. Once this method has reported the resulting loss of
     /// leadership, further calls never complete.
+    ///
+    /// ```
+    /// # async fn example(leadership: lock_runtime::Leadership) -> Result<(), Box<dyn std::error::Error>> {
+    /// while !leadership.changed().await {}
+    /// println!("this replica leads now");
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Cancel safety
     ///
@@ -159,6 +183,16 @@ impl Leadership {
     /// again, call [`campaign`](LockRequest::campaign) again.
     ///
     /// A release that fails is retried in the background until the ttl expires.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, leadership: lock_runtime::Leadership) -> Result<(), Box<dyn std::error::Error>> {
+    /// leadership.resign().await;
+    /// locks.shutdown(Duration::from_secs(10)).await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Cancel safety
     ///

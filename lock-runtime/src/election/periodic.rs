@@ -56,6 +56,17 @@ impl LockRequest {
     /// not run at all.
     ///
     /// The other methods return [`LockError::InvalidOption`] if this is set.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn send_report() -> std::io::Result<()> { Ok(()) }
+    /// let hour = Duration::from_secs(3600);
+    /// locks.lock("report").attempts(3).every(hour, |_| send_report()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = Some(attempts);
         self

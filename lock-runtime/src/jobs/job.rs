@@ -91,6 +91,22 @@ impl fmt::Display for FailureReason {
 }
 
 /// A snapshot of a job. All times come from the backend's clock.
+///
+/// ```
+/// use lock_runtime::jobs::JobState;
+///
+/// # async fn example(job: lock_runtime::jobs::Job) -> Result<(), Box<dyn std::error::Error>> {
+/// println!("{}: {:?} with {} for {}", job.ticket(), job.function(), job.arguments(), job.key());
+/// println!("{} of {} attempts made", job.attempts_made(), job.max_attempts());
+/// match job.state() {
+///     JobState::Delayed => println!("next attempt at {:?}", job.next_attempt_at()),
+///     JobState::Running => println!("running on {:?}", job.worker()),
+///     JobState::Dead => println!("failed with {:?}: {:?}", job.cause(), job.last_error()),
+///     _ => println!("enqueued at {:?}", job.stored_at()),
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     record: JobRecord,

@@ -36,6 +36,24 @@ impl PreparedJob {
     /// Pass the function's future directly. `call` is polled once, so any code that you wrap around
     /// the function runs immediately.
     ///
+    /// ```
+    /// use lock_runtime::{LockError, distributed_lock};
+    /// use lock_runtime::jobs::PreparedJob;
+    ///
+    /// # async fn example(transaction: tokio_postgres::Transaction<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// #[distributed_lock(key = "mail:<id>", on_conflict = "queue")]
+    /// async fn send_mail(id: i64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// let job = PreparedJob::new(send_mail(7))?;
+    /// transaction.execute(PreparedJob::SQL, &[&job.value()]).await?;
+    /// transaction.commit().await?;
+    /// println!("enqueued as {}", job.ticket());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] unless `call` calls exactly one function with

@@ -58,6 +58,15 @@ pub struct Queue {
 impl LockManager {
     /// Returns the job queue. A call with `on_conflict = "queue"` is enqueued there if the call's
     /// lock is held.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// assert_eq!(locks.queue().counts().await?.due, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn queue(&self) -> Queue {
         Queue { manager: self.clone() }
@@ -66,6 +75,16 @@ impl LockManager {
 
 impl Queue {
     /// Returns the number of jobs in each state.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let counts = locks.queue().counts().await?;
+    /// println!("{} due, {} running, {} dead", counts.due, counts.running, counts.dead);
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -86,6 +105,19 @@ impl Queue {
     /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
     /// skip some jobs.
     ///
+    /// ```
+    /// use lock_runtime::jobs::JobState;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// for job in locks.queue().list(JobState::Dead, 0, 100).await? {
+    ///     println!("{}: {:?}", job.key(), job.last_error());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// See [`Queue`].
@@ -96,6 +128,15 @@ impl Queue {
     }
 
     /// Returns the job with this ticket, or `None` if it has finished or was never enqueued.
+    ///
+    /// ```
+    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(job) = locks.queue().get(ticket).await? {
+    ///     println!("the job is {:?}", job.state());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -110,6 +151,18 @@ impl Queue {
     /// Waits until the job with this ticket has finished or is a dead letter.
     ///
     /// There is no time limit. Use `tokio::time::timeout` to set one.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::jobs::JobOutcome;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+    /// let queue = locks.queue();
+    /// let outcome = tokio::time::timeout(Duration::from_secs(30), queue.wait(ticket)).await??;
+    /// let has_succeeded = outcome == JobOutcome::Done;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -149,6 +202,17 @@ impl Queue {
     /// Deletes a job, so that no worker runs it. Deletes dead letters, too. A job that is running
     /// is left alone.
     ///
+    /// ```
+    /// use lock_runtime::jobs::Cancellation;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+    /// if locks.queue().cancel(ticket).await? == Cancellation::Running {
+    ///     println!("too late: a worker has started the job");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// See [`Queue`].
@@ -163,6 +227,13 @@ impl Queue {
     /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is
     /// reset to zero.
     ///
+    /// ```
+    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+    /// let was_dead = locks.queue().retry(ticket).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// See [`Queue`].
@@ -175,6 +246,15 @@ impl Queue {
     /// Moves all current dead letters back into the queue, in the order in which they died. Returns
     /// their number.
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let retried = locks.queue().retry_all().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// See [`Queue`]. Some dead letters may have been moved before the error.
@@ -183,6 +263,18 @@ impl Queue {
     }
 
     /// Deletes the dead letters that died longer ago than `older_than`. Returns their number.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let week = Duration::from_secs(7 * 24 * 3600);
+    /// let deleted = locks.queue().purge(week).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

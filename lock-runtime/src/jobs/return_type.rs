@@ -43,6 +43,26 @@ impl<T> Queued for Outcome<T> {
 }
 
 /// The result of a call with `on_conflict = "queue"`: the value of the body, or a ticket.
+///
+/// ```
+/// use lock_runtime::{LockError, distributed_lock};
+/// use lock_runtime::jobs::Outcome;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = lock_runtime::LockManager::in_memory();
+/// #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
+/// async fn ship(id: u64) -> Result<Outcome<u32>, LockError> {
+///     Ok(Outcome::Done(2))
+/// }
+///
+/// # let _default = locks.set_default();
+/// assert_eq!(ship(7).await?.done(), Some(2));
+/// let _held = locks.lock("order:7").acquire().await?;
+/// assert!(ship(7).await?.ticket().is_some());
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome<T> {
     /// The lock was free, and the body returned this value.

@@ -11,6 +11,16 @@ use uuid::Uuid;
 /// `Display`, `FromStr` and serde use the standard UUID format, such as
 /// `67e55044-10b1-426f-9247-bb680e5fe0c8`. [`Queue::get`](crate::jobs::Queue::get) and
 /// [`Queue::wait`](crate::jobs::Queue::wait) return the state of the job.
+///
+/// ```
+/// use lock_runtime::jobs::Ticket;
+///
+/// # async fn example(ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+/// let for_the_client = ticket.to_string();
+/// assert_eq!(for_the_client.parse::<Ticket>()?, ticket);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(crate) Uuid);
 

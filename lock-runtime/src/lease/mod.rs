@@ -65,6 +65,16 @@ impl Lease {
 
     /// Returns the lock's key, without the namespace. For a lease on several locks, returns the
     /// first key that the call lists.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// assert_eq!(guard.lease().key().as_str(), "order:7");
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn key(&self) -> &Key {
         self.inner().key()
@@ -72,12 +82,30 @@ impl Lease {
 
     /// Returns the keys of all locks that this lease holds, without duplicates, in the order in
     /// which the call lists them.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock_all(["account:1", "account:2"]).acquire().await?;
+    /// assert_eq!(guard.lease().keys()[1].as_str(), "account:2");
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn keys(&self) -> &[Key] {
         self.inner().claim.keys.all()
     }
 
     /// Returns the fencing token of this lease. Send it with every write that the lock protects.
+    ///
+    /// ```
+    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// // UPDATE orders SET address = $1, fence = $2 WHERE id = $3 AND fence <= $2
+    /// let fence = i64::from(lease.fence());
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn fence(&self) -> Fence {
         self.inner().fence
@@ -85,6 +113,14 @@ impl Lease {
 
     /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
     /// released.
+    ///
+    /// ```
+    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn call_partner() {}
+    /// tokio::time::timeout(lease.remaining(), call_partner()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.inner().remaining()
@@ -92,6 +128,19 @@ impl Lease {
 
     /// Returns true if the lease is valid now, according to the local clock. It may be lost a
     /// moment later, so a resource that needs certainty must compare [fencing tokens](Self::fence).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// let lease = guard.lease().clone();
+    /// assert!(lease.is_held());
+    /// guard.release().await?;
+    /// assert!(!lease.is_held());
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.inner().state() == LeaseState::Held
@@ -99,6 +148,17 @@ impl Lease {
 
     /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
     /// needs the lock.
+    ///
+    /// ```
+    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// # fn write_batch(_: u32) {}
+    /// for batch in 0..100 {
+    ///     lease.ensure_held()?;
+    ///     write_batch(batch);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -169,6 +229,17 @@ impl Lease {
     ///
     /// This also works if the backend stops replying: the lease then counts as lost when it expires
     /// by the local clock.
+    ///
+    /// ```
+    /// # async fn example(guard: lock_runtime::LockGuard) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn import() {}
+    /// tokio::select! {
+    ///     reason = guard.lease().lost() => println!("stopped: {reason}"),
+    ///     () = import() => {}
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Cancel safety
     ///

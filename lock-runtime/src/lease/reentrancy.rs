@@ -51,6 +51,17 @@ impl HeldLeases {
 ///
 /// Returns `None` outside such a body. It also returns `None` in a task that the body has spawned
 /// and in a `compensate` function, because neither runs as part of the body's future.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = lock_runtime::LockManager::in_memory();
+/// let inside = locks.lock("order:7").run(async { lock_runtime::current() }).await?;
+/// assert!(inside.is_some());
+/// assert!(lock_runtime::current().is_none());
+/// # Ok(())
+/// # }
+/// ```
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();

@@ -61,6 +61,18 @@ impl Holders {
 
     /// Returns the next holder, or `None` at the end of the list.
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let mut holders = locks.holders("order:");
+    /// while let Some(holder) = holders.next().await {
+    ///     println!("{}", holder?.key());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// See [`LockManager::holders`].

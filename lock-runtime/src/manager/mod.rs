@@ -62,6 +62,19 @@ pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// | a Redis server | one for commands, one for notifications if calls wait |
 /// | a cluster | one for commands on each node, one for notifications if calls wait |
 /// | with `min_replicas` | another one on each server, for acquires |
+///
+/// ```
+/// use lock_runtime::LockManager;
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let locks = LockManager::connect("redis://127.0.0.1:6379").await?;
+/// // For functions with `#[distributed_lock]`.
+/// locks.install()?;
+/// // Or without the attribute.
+/// locks.lock("order:7").run(async { println!("one at a time") }).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
@@ -87,6 +100,12 @@ impl LockManager {
     /// the same `memory://name` URL.
     ///
     /// If a test has paused tokio's clock, leases follow that clock.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// let _guard = LockManager::in_memory().set_default();
+    /// ```
     #[must_use]
     pub fn in_memory() -> Self {
         let backend = Arc::new(MemoryBackend::private());
@@ -96,6 +115,15 @@ impl LockManager {
 
     /// Makes this the process-wide manager. Annotated functions without the option `manager` use
     /// it.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// LockManager::connect(std::env::var("LOCK_URL")?).await?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -110,6 +138,17 @@ impl LockManager {
 
     /// Returns the holder of the lock `key`, or `None` if the lock is free. Intended for operators
     /// and diagnostics.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// if let Some(holder) = locks.inspect("order:7").await? {
+    ///     println!("held by {} in {}", holder.owner(), holder.function());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -177,6 +216,17 @@ impl LockManager {
     /// With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until
     /// the transaction ends.
     ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let guard = locks.lock("order:7").acquire().await?;
+    /// assert!(locks.force_release("order:7").await?);
+    /// assert!(guard.release().await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As for [`inspect`](Self::inspect).
@@ -232,6 +282,18 @@ impl LockManager {
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
     /// If the request arrives even later, its lock stays held until its ttl expires.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// // After the HTTP server and the workers have stopped:
+    /// locks.shutdown(Duration::from_secs(10)).await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Panics
     ///

@@ -52,6 +52,13 @@ impl LockManager {
     /// Returns the manager that an annotated function would use here: this thread's
     /// [default](Self::set_default), or else the [installed](Self::install) one. Returns `None` if
     /// there is neither.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// let _guard = LockManager::in_memory().set_default();
+    /// assert!(LockManager::current().is_some());
+    /// ```
     #[must_use]
     pub fn current() -> Option<Self> {
         // `try_with` fails only while the thread exits.

@@ -41,6 +41,20 @@ impl LockManager {
     ///
     /// A `cron` job counts as new afterwards, and may wait for its next planned time.
     ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::LockError;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let day = Duration::from_secs(24 * 3600);
+    /// locks.lock("report").run_once(day, async { Ok::<_, LockError>(1) }).await??;
+    /// assert!(locks.forget("report").await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock.

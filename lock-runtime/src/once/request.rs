@@ -17,6 +17,24 @@ impl LockRequest {
     ///
     /// Only `run_once` supports this option. The other methods that acquire the lock return
     /// [`LockError::InvalidOption`].
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::LockError;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let day = Duration::from_secs(24 * 3600);
+    /// let pay = |body: &str| {
+    ///     let request = locks.lock("payment:7:abc").fingerprint(body);
+    ///     request.run_once(day, async { Ok::<_, LockError>(1) })
+    /// };
+    /// pay("cents=100").await??;
+    /// assert!(matches!(pay("cents=999").await, Err(LockError::ResultMismatch { .. })));
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
         self.fingerprint = Some(fingerprint(&request));
         self

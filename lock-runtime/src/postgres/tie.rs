@@ -39,6 +39,19 @@ impl Tie {
     /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`]
     /// followed by [`Lease::tie`].
     ///
+    /// ```
+    /// use lock_runtime::postgres::Tie;
+    ///
+    /// # async fn example(client: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// // In a locked body:
+    /// let transaction = client.transaction().await?;
+    /// transaction.execute(Tie::SQL, &[&Tie::current()?.value()]).await?;
+    /// transaction.execute("UPDATE orders SET shipped = true WHERE id = 7", &[]).await?;
+    /// transaction.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidOption`] outside of a locked body, and the errors of [`Lease::tie`].
@@ -67,6 +80,17 @@ impl Tie {
     /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
     /// later calls get `value`, whatever the body returns afterwards. The statement fails if this
     /// call has already cached a different value.
+    ///
+    /// ```
+    /// use lock_runtime::postgres::Tie;
+    ///
+    /// # async fn example(transaction: tokio_postgres::Transaction<'_>, receipt: i64) -> Result<(), Box<dyn std::error::Error>> {
+    /// let tie = Tie::current()?.with_result(&receipt)?;
+    /// transaction.execute(Tie::SQL, &[&tie.value()]).await?;
+    /// transaction.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -127,6 +151,15 @@ impl fmt::Debug for Tie {
 impl Lease {
     /// Returns the value that ties a PostgreSQL transaction to this lease. No request is sent:
     /// the server checks the lease when you run [`Tie::SQL`].
+    ///
+    /// ```
+    /// use lock_runtime::postgres::Tie;
+    ///
+    /// # async fn example(transaction: tokio_postgres::Transaction<'_>, guard: lock_runtime::LockGuard) -> Result<(), Box<dyn std::error::Error>> {
+    /// transaction.execute(Tie::SQL, &[&guard.lease().tie()?.value()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

@@ -64,6 +64,18 @@ impl TiedTransaction {
     /// Begins a transaction and ties it to the lease of the innermost locked body, in one round
     /// trip.
     ///
+    /// ```
+    /// use lock_runtime::postgres::TiedTransaction;
+    ///
+    /// # async fn example(pool: &sqlx::PgPool) -> Result<(), Box<dyn std::error::Error>> {
+    /// // In a locked body:
+    /// let mut tx = TiedTransaction::begin(pool).await?;
+    /// sqlx::query("UPDATE orders SET shipped = true WHERE id = 7").execute(&mut *tx).await?;
+    /// tx.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// The errors of [`PgPool::begin`], or one with this source:
@@ -115,6 +127,21 @@ impl TiedTransaction {
     /// function with `on_conflict = "queue"`, as in `tx.enqueue(send_mail(id)).await?`, or a
     /// [`PreparedJob`].
     ///
+    /// ```
+    /// use lock_runtime::{LockError, distributed_lock};
+    ///
+    /// # async fn example(mut tx: lock_runtime::postgres::TiedTransaction) -> Result<(), Box<dyn std::error::Error>> {
+    /// #[distributed_lock(key = "mail:<id>", on_conflict = "queue")]
+    /// async fn send_mail(id: i64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// tx.enqueue(send_mail(7)).await?;
+    /// tx.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// An error of the database, or one of [`PreparedJob::new`] as the source.
@@ -126,6 +153,14 @@ impl TiedTransaction {
     }
 
     /// Commits the transaction.
+    ///
+    /// ```
+    /// # async fn example(mut tx: lock_runtime::postgres::TiedTransaction) -> Result<(), Box<dyn std::error::Error>> {
+    /// sqlx::query("DELETE FROM carts WHERE id = 7").execute(&mut *tx).await?;
+    /// tx.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -144,6 +179,13 @@ impl TiedTransaction {
     ///
     /// The encoded value is part of the SQL text, so it appears wherever statements are logged.
     ///
+    /// ```
+    /// # async fn example(tx: lock_runtime::postgres::TiedTransaction, receipt: i64) -> Result<(), Box<dyn std::error::Error>> {
+    /// let receipt = tx.commit_with(receipt).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// As for [`commit`](Self::commit), or with [`LockError::InvalidOption`] as the source if the
@@ -156,6 +198,15 @@ impl TiedTransaction {
     }
 
     /// Rolls the transaction back.
+    ///
+    /// ```
+    /// # async fn example(tx: lock_runtime::postgres::TiedTransaction, balance: i64) -> Result<(), Box<dyn std::error::Error>> {
+    /// if balance < 0 {
+    ///     tx.rollback().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

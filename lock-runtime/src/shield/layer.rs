@@ -34,6 +34,13 @@ impl ShieldLayer {
     }
 
     /// Sets the [`Shield::limit`] of each request.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::ShieldLayer;
+    ///
+    /// let layer = ShieldLayer::new().limit(Duration::from_secs(10));
+    /// ```
     pub const fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self

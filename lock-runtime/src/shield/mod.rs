@@ -103,6 +103,18 @@ struct Caller {
 impl<F: Future + Send + 'static> Shield<F> {
     /// Sets how long the future may keep running after the shield is dropped. After that, the
     /// future is dropped and a warning is logged. Default: 30 s.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let work = locks.lock("order:7").run(async {});
+    /// lock_runtime::shield(work).limit(Duration::from_secs(10)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self

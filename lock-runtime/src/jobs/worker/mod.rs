@@ -59,6 +59,13 @@ pub struct Worker {
 
 impl LockManager {
     /// Returns a worker that runs this manager's jobs.
+    ///
+    /// ```
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn worker(&self) -> Worker {
         Worker {
             manager: self.clone(),
@@ -74,6 +81,16 @@ impl Worker {
     /// Sets the value for all `#[state]` parameters of the type `&T`.
     ///
     /// There is one value for each type: a second one replaces the first.
+    ///
+    /// ```
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// struct Mailer;
+    ///
+    /// // For functions with the parameter `#[state] mailer: &Mailer`.
+    /// locks.worker().state(Mailer).run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn state<T: Any + Send + Sync>(mut self, value: T) -> Self {
         self.state = self.state.with(value);
         self
@@ -84,6 +101,13 @@ impl Worker {
     /// The worker starts the next job as soon as a body has succeeded. But the queue counts the
     /// successful job as running until its lock is released and its result is stored. So the queue
     /// can report up to twice this many running jobs.
+    ///
+    /// ```
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().concurrency(4).run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn concurrency(mut self, jobs: usize) -> Self {
         self.concurrency = jobs;
         self
@@ -93,6 +117,15 @@ impl Worker {
     /// default is 30 s, the minimum 500 ms.
     ///
     /// This does not limit how long a job runs: a live worker keeps extending its job leases.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().job_ttl(Duration::from_secs(10)).run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn job_ttl(mut self, lease: Duration) -> Self {
         self.lease = lease;
         self
@@ -102,6 +135,15 @@ impl Worker {
     ///
     /// After that time, the worker drops the remaining bodies, and other workers run their jobs
     /// again. The interrupted run does not count as an attempt.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().grace(Duration::from_secs(20)).run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -117,6 +159,22 @@ impl Worker {
     /// job's result is not stored by then, the job runs again.
     ///
     /// If the backend is unavailable, the worker waits for it.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    /// let worker = tokio::spawn(locks.worker().run_until(stopped));
+    /// // When the service stops:
+    /// drop(stop);
+    /// worker.await??;
+    /// locks.shutdown(Duration::from_secs(5)).await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

@@ -86,6 +86,13 @@ fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
 /// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A correct
 /// store passes even on a slow or busy machine, but the suite may then miss an early expiry.
 ///
+/// ```
+/// # async fn example<S: lock_runtime::store::LockStore>(connect: impl Fn() -> S) -> Result<(), Box<dyn std::error::Error>> {
+/// lock_runtime::store::conformance::check(async || connect()).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
 /// # What to test by hand
 ///
 /// - **Steps that run in another task or thread**, as with `spawn_blocking`. The suite pauses a

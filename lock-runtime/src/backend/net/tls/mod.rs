@@ -19,6 +19,16 @@ use crate::{backend::invalid, error::LockError};
 /// Without [`ca`](Self::ca), the client trusts the certificate authorities of the operating system.
 /// It checks the server's certificate and host name, unless
 /// [`danger_accept_any_certificate`](Self::danger_accept_any_certificate) turns that off.
+///
+/// ```
+/// use lock_runtime::{LockManager, Tls};
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let tls = Tls::new().ca(std::fs::read("ca.pem")?);
+/// let locks = LockManager::builder().url("rediss://cache").tls(tls).connect().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Default)]
 #[must_use = "these settings have no effect until you pass them to `LockManagerBuilder::tls`"]
 pub struct Tls {
@@ -37,6 +47,15 @@ impl Tls {
 
     /// Trusts only servers whose certificate was signed by one of these certificate authorities.
     /// For a self-signed server certificate, pass that certificate.
+    ///
+    /// ```
+    /// use lock_runtime::Tls;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let tls = Tls::new().ca(std::fs::read("ca.pem")?);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn ca(mut self, certificates: impl Into<Vec<u8>>) -> Self {
         self.ca = Some(certificates.into());
         self
@@ -44,6 +63,15 @@ impl Tls {
 
     /// Sets the certificate and private key that the client presents when the server requests a
     /// client certificate (mutual TLS).
+    ///
+    /// ```
+    /// use lock_runtime::Tls;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let tls = Tls::new().client(std::fs::read("client.pem")?, std::fs::read("client.key")?);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn client(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.client = Some((certificate.into(), key.into()));
         self
@@ -52,6 +80,12 @@ impl Tls {
     /// Accepts any server certificate, for any host name. An attacker between this process and the
     /// server can then read the password and all other traffic. Use it for tests or debugging,
     /// never in production. Each manager with this setting logs a warning when it connects.
+    ///
+    /// ```
+    /// use lock_runtime::Tls;
+    ///
+    /// let tls = Tls::new().danger_accept_any_certificate();
+    /// ```
     pub fn danger_accept_any_certificate(mut self) -> Self {
         self.accepts_any_certificate = true;
         self

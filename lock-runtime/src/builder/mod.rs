@@ -89,6 +89,15 @@ impl LockManagerBuilder {
     /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See
     /// [`servers`](crate::guide::servers) for all URL formats. Required, unless
     /// [`redlock`](Self::redlock) or [`store`](Self::store) is set.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let locks = LockManager::builder().url("redis://127.0.0.1:6379").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.address = Some(BackendAddress::Url(url.into()));
         self
@@ -120,6 +129,16 @@ impl LockManagerBuilder {
     ///
     /// If all servers have the same user, password and database, the URL
     /// `redlock://host:port,host:port,host:port` does the same.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let urls = ["redis://:one@redis-1", "redis://:two@redis-2", "redis://:three@redis-3"];
+    /// let locks = LockManager::builder().redlock(urls).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.address = Some(BackendAddress::Redlock(urls.into_iter().map(Into::into).collect()));
         self
@@ -130,6 +149,15 @@ impl LockManagerBuilder {
     ///
     /// [`connect`](Self::connect) does not contact the store. If the store is unreachable, the
     /// first lock call reports the error.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example(store: impl lock_runtime::store::LockStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// let locks = LockManager::builder().store(store).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn store(mut self, store: impl LockStore) -> Self {
         self.address = Some(BackendAddress::Store(Arc::new(store)));
         self
@@ -145,6 +173,16 @@ impl LockManagerBuilder {
     /// does not have the lock may become the master. Protect important data with the
     /// [fencing token](crate::Fence). `memory://`, PostgreSQL and Redlock do not support this
     /// option.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.min_replicas(1).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn min_replicas(mut self, replicas: usize) -> Self {
         self.settings.min_replicas = replicas;
         self
@@ -156,6 +194,19 @@ impl LockManagerBuilder {
     ///
     /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not
     /// need it.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let locks = LockManager::builder()
+    ///     .url("postgres://shop@pgbouncer:6432/shop")
+    ///     .notifications_url("postgres://shop@db:5432/shop")
+    ///     .connect()
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[cfg(feature = "postgres")]
     pub fn notifications_url(mut self, url: impl Into<String>) -> Self {
         self.settings.notifications_url = Some(url.into());
@@ -168,6 +219,16 @@ impl LockManagerBuilder {
     /// With `postgres://`, calling this method makes TLS with a verified server certificate
     /// mandatory, regardless of the `PG*` environment variables. If you do not call it, the URL's
     /// `sslmode` decides: see [`postgres`](crate::guide::postgres).
+    ///
+    /// ```
+    /// use lock_runtime::{LockManager, Tls};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let tls = Tls::new().ca(std::fs::read("ca.pem")?);
+    /// let locks = LockManager::builder().url("rediss://cache").tls(tls).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.tls = Some(tls);
         self
@@ -248,6 +309,16 @@ impl LockManagerBuilder {
     /// grant, and never more than 63 times.
     ///
     /// Set this to false if each caller needs its own owner token.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.hand_off(false).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn hand_off(mut self, hand_off: bool) -> Self {
         self.hand_off = hand_off;
         self
@@ -261,6 +332,16 @@ impl LockManagerBuilder {
     /// exclusive lock that always has waiters is left free for 110 ms after every 1.6 s, which
     /// costs 7 % of its throughput. This applies only to a single Redis server, Sentinel and
     /// Cluster: other backends ignore it.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.turns_for_pollers(true).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn turns_for_pollers(mut self, turns: bool) -> Self {
         self.settings.turns_for_pollers = Some(turns);
         self
@@ -269,6 +350,16 @@ impl LockManagerBuilder {
     /// Replaces the lock key with a hash in `tracing` spans and events. Default: false.
     ///
     /// A key has the same hash until the process ends. Errors still contain the key itself.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.redact_keys(true).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn redact_keys(mut self, redact: bool) -> Self {
         self.redact_keys = redact;
         self
@@ -278,6 +369,16 @@ impl LockManagerBuilder {
     /// Default: 10,000,000.
     ///
     /// When the queue is full, a call whose lock is held returns [`LockError::QueueFull`].
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.max_jobs(100_000).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[cfg(feature = "queue")]
     pub fn max_jobs(mut self, jobs: u64) -> Self {
         self.queue.max_jobs = jobs;
@@ -288,6 +389,16 @@ impl LockManagerBuilder {
     /// parameters. Default: 1 MiB.
     ///
     /// A call that would enqueue a larger job returns [`LockError::JobTooLarge`].
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.max_job_size(64 * 1024).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[cfg(feature = "queue")]
     pub fn max_job_size(mut self, bytes: usize) -> Self {
         self.queue.max_payload_bytes = bytes;
@@ -296,6 +407,15 @@ impl LockManagerBuilder {
 
     /// Propagates the distributed trace context from the caller that enqueues a job to the worker
     /// that runs it. Default: no context is propagated.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example(propagation: impl lock_runtime::jobs::TracePropagation) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().trace_propagation(propagation);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[cfg(feature = "queue")]
     pub fn trace_propagation(mut self, propagation: impl crate::job_settings::TracePropagation) -> Self {
         self.queue.propagation = Some(Arc::new(propagation));
@@ -322,6 +442,16 @@ impl LockManagerBuilder {
     /// The empty namespace is allowed. Use it to share locks with clients that follow the lock
     /// pattern in the Redis documentation. If the namespace contains `{`, it must contain a
     /// complete Redis Cluster hash tag, as in `{shop}:`.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.namespace("shop:").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.settings.namespace = namespace.into();
         self
@@ -331,6 +461,15 @@ impl LockManagerBuilder {
     /// Default: the host name and the process id, as in `web-1:4711`.
     ///
     /// The label has at most 256 bytes and no control characters. Do not put a secret into it.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().owner(std::env::var("POD_NAME")?);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = Some(owner.into());
         self
@@ -342,6 +481,17 @@ impl LockManagerBuilder {
     /// With Redlock, a server that has lost its data grants no locks until the lost leases have
     /// expired. It waits for the longest ttl that the other servers report. If too few servers can
     /// report one, it waits at least `default_ttl`.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.default_ttl(Duration::from_secs(10)).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self
@@ -352,6 +502,17 @@ impl LockManagerBuilder {
     /// By default, a call waits 10 s for an unavailable backend. For a held lock, it waits 10 s or
     /// `ttl + 5 s`, whichever is longer. That is long enough for the lease of a crashed holder with
     /// the same `ttl` to expire. Calls with `on_conflict = "skip"` wait for the backend only.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.default_wait(Duration::from_secs(2)).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self
@@ -388,6 +549,13 @@ impl LockManagerBuilder {
     /// [`is_unavailable`](LockError::is_unavailable) is true. If the server is a replica, is too
     /// old or rejects the password, calls return the same error as [`connect`](Self::connect). Once
     /// the cause is fixed, calls succeed without a restart.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// let locks = LockManager::builder().url("memory://").namespace("shop:").connect_lazy()?;
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
     ///
     /// # Errors
     ///
@@ -429,6 +597,15 @@ impl LockManagerBuilder {
 
     /// Checks the settings and connects.
     ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let locks = LockManager::builder().url("redis://127.0.0.1").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or
@@ -464,6 +641,15 @@ impl LockManager {
     /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. See
     /// [`servers`](crate::guide::servers) for all URL formats.
     ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// LockManager::connect("redis://127.0.0.1:6379").await?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or
@@ -481,6 +667,15 @@ impl LockManager {
     /// Creates a manager that connects on the first call, for an application that may start before
     /// its server. See [`LockManagerBuilder::connect_lazy`].
     ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// LockManager::connect_lazy("redis://127.0.0.1:6379")?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidUrl`]. The message says how to fix the URL.
@@ -489,6 +684,16 @@ impl LockManager {
     }
 
     /// Returns a builder, to set a namespace, an owner label, defaults and more.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.namespace("shop:").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn builder() -> LockManagerBuilder {
         LockManagerBuilder::default()
     }
