@@ -16,7 +16,7 @@ use super::Tie;
 use crate::backend::BoxFuture;
 use crate::error::LockError;
 #[cfg(feature = "queue")]
-use crate::jobs::{Queued, Ticket, prepared_job::PreparedJob};
+use crate::jobs::{PreparedJob, Queued, Ticket};
 
 /// The SQLSTATEs for a schema and a function that do not exist.
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
