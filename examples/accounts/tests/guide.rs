@@ -1,5 +1,4 @@
-//! The sqlx and diesel-async code from the "transactions" guide. A `tidy` test checks that it
-//! matches the guide.
+//! The sqlx and diesel-async code of `guide::protecting_data`. A `tidy` test compares the two.
 
 use accounts::Error;
 use diesel::sql_types::Text;
@@ -76,6 +75,36 @@ async fn sqlx_ties_transactions_and_enqueues_jobs() -> Result<(), Error> {
         server.sql("SELECT key FROM distributed_lock.job ORDER BY 1"),
         "mail:7\nmail:8"
     );
+    Ok(())
+}
+
+#[distributed_lock(key = "order:<id>", on_conflict = "retry")]
+async fn add_note(pool: &PgPool, id: i64, note: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let fence = i64::from(lock_runtime::current().ok_or("no lease")?.fence());
+    let mut tx = pool.begin().await?;
+    let check = sqlx::query("UPDATE orders SET fence = $1 WHERE id = $2 AND fence <= $1");
+    if check.bind(fence).bind(id).execute(&mut *tx).await?.rows_affected() == 0 {
+        return Err("the order is missing, or a later holder has changed it".into());
+    }
+    let read = sqlx::query_scalar("SELECT notes FROM orders WHERE id = $1");
+    let notes: String = read.bind(id).fetch_one(&mut *tx).await?;
+    let write = sqlx::query("UPDATE orders SET notes = $1 WHERE id = $2");
+    write.bind(notes + note).bind(id).execute(&mut *tx).await?;
+    Ok(tx.commit().await?)
+}
+
+#[tokio::test]
+async fn fencing_token_rejects_write_after_later_holder() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let server = PostgresServer::start();
+    server.sql("SET ROLE shop; CREATE TABLE orders AS SELECT 42::bigint id, ''::text notes, 0::bigint fence");
+    let pool = PgPool::connect(&server.url()).await?;
+    let _guard = LockManager::in_memory().set_default();
+    add_note(&pool, 42, "a").await?;
+    add_note(&pool, 42, "b").await?;
+    server.sql("UPDATE orders SET fence = fence + 1000000000000");
+    let late = add_note(&pool, 42, "c").await;
+    assert!(late.is_err_and(|error| error.to_string().contains("later holder")));
+    assert_eq!(server.sql("SELECT notes FROM orders"), "ab");
     Ok(())
 }
 
