@@ -4,31 +4,33 @@
 //!
 //! # Guide
 //!
-//! The [`guide`] module lists all pages. Start with one of these:
+//! Start with [`guide::getting_started`], or with a complete program and its test:
 //!
-//! - [`guide::attribute`]: all options of [`distributed_lock`], and its errors
-//! - [`guide::choosing`]: which lock for which task
-//! - [`guide::servers`]: the URLs of all kinds of servers
-//! - [`guide::production`]: a checklist
-//! - [`guide::troubleshooting`]: error messages, log lines and symptoms, and how to fix them
+//! - [`guide::web_services`]: a locked axum handler
+//! - [`guide::protecting_data`]: a safe payment with sqlx
+//! - [`guide::leaders`]: a nightly job
+//!
+//! [`guide`] lists all pages, and [`distributed_lock`] the attribute's options.
 //!
 //! # Features
 //!
 //! | feature | default | what it adds |
 //! | --- | --- | --- |
-//! | `macros` | yes | the attribute [`distributed_lock`] |
-//! | `redis` | yes | URLs of Redis and Valkey, with Sentinel, Cluster and Redlock: [`guide::servers`] |
-//! | `once` | yes | the option `once`, for idempotency keys; `queue` and `postgres` include it: [`guide::lock_modes`] |
-//! | `queue` | yes | `on_conflict = "queue"`, with the module [`jobs`]: [`guide::jobs`] |
+//! | `macros` | yes | the attribute |
+//! | `redis` | yes | Redis and Valkey, with Sentinel and Cluster: [`guide::redis`] |
+//! | `redlock` | yes | Redlock; includes `redis` |
+//! | `once` | yes | the option `once`; includes `serde` |
+//! | `queue` | yes | `on_conflict = "queue"` and the module [`jobs`]; includes `once` |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
-//! | `cron` | no | `LockRequest::cron`, for periodic jobs with a cron expression: [`guide::periodic_jobs`] |
-//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response or a status: [`guide::web_services`] |
-//! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it: [`guide::web_services`] |
-//! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
-//! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
-//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.8 and 0.9; includes `postgres`: [`guide::transactions`] |
-//! | `conformance` | no | a test suite for your own [`LockStore`](store::LockStore): [`guide::stores`] |
-//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | TLS, for URLs with `rediss://` or `sslmode`. The first two include a crypto provider; `tls`, which `postgres` enables, does not: [`guide::servers`] |
+//! | `postgres` | no | PostgreSQL: [`guide::postgres`]; includes `once` and `tls` |
+//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.8 and 0.9; includes `postgres` |
+//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response |
+//! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it |
+//! | `cron` | no | `LockRequest::cron` |
+//! | `metrics` | no | metrics: [`guide::production`] |
+//! | `tls-ring`, `tls-aws-lc-rs` | no | TLS, with that crypto provider |
+//! | `tls` | no | TLS, with your application's crypto provider |
+//! | `conformance` | no | a test suite for your own store: [`guide::stores`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,
@@ -97,25 +99,9 @@ pub use holder::{Holder, WaitingProcess};
 pub use key::Key;
 pub use lease::Lease;
 pub use lease::reentrancy::current;
-/// Runs an async function under a distributed lock.
-///
-/// ```standalone_crate
-/// use lock_runtime::{LockError, LockManager, distributed_lock};
-///
-/// #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
-/// async fn ship(id: u64) -> Result<String, LockError> {
-///     // For each order, this runs on one machine at a time.
-///     Ok(format!("order {id} is on its way"))
-/// }
-///
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), LockError> {
-/// LockManager::in_memory().install()?;
-/// assert_eq!(ship(42).await?, "order 42 is on its way");
-/// # Ok(())
-/// # }
-/// ```
-///
+#[doc = include_str!("guide/attribute.md")]
+// rustdoc appends the macro's own documentation here.
+#[doc = "# Summary\n"]
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;

@@ -13,7 +13,7 @@ use lock_test_postgres::PostgresServer;
 use crate::packages;
 use crate::shell::Shell;
 
-/// The README's addresses are all that is replaced: a server there would be the user's.
+/// Only these addresses are replaced, so that the commands never reach the user's own servers.
 const REDIS_URL: &str = "redis://127.0.0.1:6379";
 const POSTGRES_URL: &str = "postgres://user@host/database";
 
@@ -87,7 +87,7 @@ fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
     Ok(code.split_once('\n').map_or(code, |(_language, block)| block))
 }
 
-/// With the changes that are not committed yet.
+/// Copies the working tree, including changes that are not committed.
 fn copy_repository(shell: &Shell, copy: &Path) -> Result<()> {
     let files =
         shell.read(
@@ -103,8 +103,8 @@ fn copy_repository(shell: &Shell, copy: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A server that ends when this is dropped. The harness has a better one, but xtask would have to
-/// build the library for it.
+/// A Redis server that stops when it is dropped. Using the one in `lock-tests` would make xtask
+/// depend on the library.
 struct Redis {
     process: Child,
     url: String,

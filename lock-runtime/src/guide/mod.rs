@@ -1,129 +1,82 @@
-//! The user guide: one topic per page, with code you can copy.
+//! The user guide.
 //!
 //! | page | contents |
 //! | --- | --- |
-//! | [`attribute`] | all options of `#[distributed_lock]`, its errors, and how to combine it with other attributes |
-//! | [`keys`] | which calls exclude each other |
-//! | [`policies`] | what a call does when the lock is already held |
-//! | [`lock_modes`] | multiple keys, semaphores, read-write locks, idempotency keys |
-//! | [`lost_leases`] | what happens when a lock is lost, and how fencing tokens protect your data |
-//! | [`web_services`] | axum, actix-web and tonic: errors, disconnects, timeouts, streams, shutdown |
-//! | [`transactions`] | database transactions inside a locked function |
-//! | [`reentrancy`] | a locked function that calls another one with the same lock |
+//! | [`getting_started`] | keys, conflict policies, guards, nested calls, when not to lock |
+//! | [`protecting_data`] | **a payment with sqlx**, tied transactions, fencing tokens, idempotency keys |
+//! | [`web_services`] | **a locked axum handler**, errors, disconnects, streams, shutdown |
+//! | [`lock_modes`] | semaphores, read-write locks, several keys |
+//! | [`leaders`] | **a nightly job**, leader election |
 //! | [`jobs`] | the job queue and its workers |
-//! | [`guards`] | lock guards and leader election, without the attribute |
-//! | [`periodic_jobs`] | a job every minute, and cron schedules |
-//! | [`servers`] | URLs, TLS, passwords, Redis ACL permissions |
-//! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
-//! | [`stores`] | locks in any other store: three methods, a SQLite example, and Kubernetes |
-//! | [`deploying`] | graceful shutdown and rolling deploys |
-//! | [`testing`] | tests that run in parallel, with and without a server |
-//! | [`choosing`] | which options suit which task, and when not to use a lock |
-//! | [`production`] | a checklist |
-//! | [`operating`] | who holds a lock, metrics, alerts, and the CLI |
-//! | [`troubleshooting`] | error messages, log lines and behaviour: what they mean, what to do |
-//! | [`events`] | all spans and events |
-//! | [`migration`] | leaving a hand-written lock, Redisson, ShedLock or rslock |
-//! | [`advisory_locks`] | coming from PostgreSQL's advisory locks: when to keep them, and how to port them |
+//! | [`testing`] | parallel tests, with and without a server |
+//! | [`redis`] | URLs, failovers, TLS, permissions |
+//! | [`postgres`] | TLS, poolers, the schema |
+//! | [`stores`] | etcd, Kubernetes, your own store |
+//! | [`production`] | a checklist, sizing, the CLI, logs, metrics |
+//! | [`troubleshooting`] | causes and fixes, by symptom |
+//! | [`migration`] | from a hand-written lock, advisory locks, Redisson, ShedLock or rslock |
 //!
-//! All code examples in the guide run as tests. Those that use sqlx, diesel-async, actix-web or
-//! tonic are tested in `examples/accounts`.
+//! The page of [`distributed_lock`] lists the attribute's options and errors.
+//!
+//! Examples that use sqlx, diesel-async, actix-web or tonic are marked as not tested. Their tests
+//! are in `examples/accounts`.
 
-// This import lets the guide's pages link to public items without a full path.
+// These imports let the pages link to public items without a full path.
 #[cfg(feature = "queue")]
 use crate::jobs::*;
 use crate::*;
 
-#[doc = include_str!("attribute.md")]
-pub mod attribute {}
+#[doc = include_str!("getting_started.md")]
+pub mod getting_started {}
 
-#[doc = include_str!("keys.md")]
-pub mod keys {}
-
-#[doc = include_str!("policies.md")]
-pub mod policies {}
-
-#[doc(alias = "semaphore")]
-#[doc(alias = "rwlock")]
-#[doc(alias = "once")]
-#[doc = include_str!("lock_modes.md")]
-pub mod lock_modes {}
-
-#[doc = include_str!("lost_leases.md")]
-pub mod lost_leases {}
+#[doc(alias = "once", alias = "idempotency", alias = "transaction", alias = "outbox")]
+#[doc = include_str!("protecting_data.md")]
+pub mod protecting_data {}
 
 #[doc(alias = "axum", alias = "actix", alias = "tonic", alias = "cancellation")]
 #[doc = include_str!("web_services.md")]
 pub mod web_services {}
 
-#[doc = include_str!("transactions.md")]
-pub mod transactions {}
+#[doc(alias = "semaphore", alias = "rwlock")]
+#[doc = include_str!("lock_modes.md")]
+pub mod lock_modes {}
 
-#[doc = include_str!("reentrancy.md")]
-pub mod reentrancy {}
+#[doc(alias = "cron", alias = "election")]
+#[doc = include_str!("leaders.md")]
+pub mod leaders {}
 
 #[doc = include_str!("jobs.md")]
 pub mod jobs {}
 
-#[doc = include_str!("guards.md")]
-pub mod guards {}
+#[doc = include_str!("testing.md")]
+pub mod testing {}
 
-#[doc(alias = "cron")]
-#[doc = include_str!("periodic_jobs.md")]
-pub mod periodic_jobs {}
-
-#[doc = include_str!("servers.md")]
-pub mod servers {}
+#[doc(alias = "valkey", alias = "redlock")]
+#[doc = include_str!("redis.md")]
+pub mod redis {}
 
 #[doc = include_str!("postgres.md")]
-#[doc = "```sql"]
-#[doc = include_str!("../backend/postgres/sql/tables.sql")]
-#[doc = include_str!("../backend/postgres/sql/requests.sql")]
-#[doc = include_str!("../backend/postgres/sql/locks.sql")]
-#[doc = include_str!("../backend/postgres/sql/jobs.sql")]
-#[doc = "```"]
 pub mod postgres {}
 
-#[doc(alias = "sqlite")]
-#[doc(alias = "kubernetes")]
+#[doc(alias = "etcd", alias = "kubernetes", alias = "sqlite")]
 #[doc = include_str!("stores.md")]
 #[doc = "```"]
 #[doc = include_str!("sqlite_store.rs")]
 #[doc = "```"]
 pub mod stores {}
 
-#[doc = include_str!("deploying.md")]
-pub mod deploying {}
-
-#[doc = include_str!("testing.md")]
-pub mod testing {}
-
-#[doc = include_str!("choosing.md")]
-pub mod choosing {}
-
-#[doc = include_str!("production.md")]
-pub mod production {}
-
-// Embed the image for rustdoc. This definition of `[page]` comes first, so it overrides the one in
+// Embeds the image for rustdoc. This definition of `[page]` comes first, so it overrides the one in
 // the Markdown file, which points to `page.png`.
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 #[doc = ""]
-#[doc = include_str!("operating.md")]
-pub mod operating {}
+#[doc(alias = "metrics")]
+#[doc = include_str!("production.md")]
+pub mod production {}
 
 #[doc = include_str!("troubleshooting.md")]
 pub mod troubleshooting {}
 
-#[doc = include_str!("../telemetry/events.md")]
-pub mod events {}
-
-#[doc(alias = "redisson")]
-#[doc(alias = "shedlock")]
-#[doc(alias = "rslock")]
+#[doc(alias = "redisson", alias = "shedlock", alias = "rslock")]
+#[doc(alias = "pg_advisory_lock", alias = "pg_advisory_xact_lock")]
 #[doc = include_str!("migration.md")]
 pub mod migration {}
-
-#[doc(alias = "pg_advisory_lock")]
-#[doc(alias = "pg_advisory_xact_lock")]
-#[doc = include_str!("advisory_locks.md")]
-pub mod advisory_locks {}

@@ -1,5 +1,5 @@
-//! The README and the guide against the code and each other: tables, links, the Redis script, and
-//! the texts that users search for.
+//! Checks the README and the guide against the code: options, links, code blocks that are not
+//! doctests, and quoted messages.
 
 use lock_tests::RedisServer;
 use redis::Commands;
@@ -7,7 +7,7 @@ use redis::Commands;
 use crate::{assert_none, files, read, root};
 
 #[test]
-fn the_documentation_has_every_option_of_the_macro_once_and_in_order() {
+fn attribute_page_lists_every_option_in_order() {
     let macros = read("lock-macros/src/args.rs");
     let (_, options) = macros
         .split_once("const OPTIONS: ")
@@ -18,11 +18,11 @@ fn the_documentation_has_every_option_of_the_macro_once_and_in_order() {
     assert!(known.contains(&"key"), "this test does not find the options: {known:?}");
 
     let page = read("lock-runtime/src/guide/attribute.md");
-    let rows = table(&page, "| option |").into_iter().skip(2);
+    let rows = table_rows(&page, "| option |").into_iter();
     let documented: Vec<_> = rows.map(|row| row.split('`').nth(1).unwrap_or(row)).collect();
     assert_eq!(
         documented, known,
-        "left: the table of the guide; right: the macro's list"
+        "left: the table in attribute.md; right: the macro's list"
     );
 
     let macros = read("lock-macros/src/lib.rs");
@@ -36,7 +36,7 @@ fn the_documentation_has_every_option_of_the_macro_once_and_in_order() {
 }
 
 #[test]
-fn every_link_to_a_file_leads_to_one() {
+fn markdown_links_point_to_existing_files() {
     let mut findings = Vec::new();
     for file in files("", ".md") {
         let folder = root().join(&file.path);
@@ -52,7 +52,7 @@ fn every_link_to_a_file_leads_to_one() {
 }
 
 #[test]
-fn the_readme_lists_every_page_of_the_guide() {
+fn readme_links_to_every_guide_page() {
     let readme = read("README.md");
     let missing = files("lock-runtime/src/guide", ".md")
         .into_iter()
@@ -60,71 +60,70 @@ fn the_readme_lists_every_page_of_the_guide() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// The documentation tests have no sqlx, diesel-async, actix-web or tonic.
+/// Doctests cannot use sqlx, diesel-async, actix-web or tonic, so that example tests such blocks.
 #[test]
-fn the_example_accounts_runs_the_code_that_the_documentation_tests_leave_out() {
+fn ignored_code_blocks_are_copies_from_accounts_example() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
     let example = files("examples/accounts", ".rs").into_iter();
     let tested = compact(&example.map(|file| file.text).collect::<String>());
-    let pages =
-        ["transactions", "testing", "web_services"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
-    let pages = pages.concat() + &read("README.md");
+    let pages = files("lock-runtime/src/guide", ".md").into_iter();
+    let pages = pages.map(|page| page.text).collect::<String>() + &read("README.md");
     let blocks: Vec<_> = pages
         .split("```")
         .filter_map(|block| block.strip_prefix("rust,ignore"))
-        // A page may leave out what stands between two items.
+        // A page may omit the code between two items.
         .flat_map(|block| block.split("\n\n"))
         .collect();
     assert!(!blocks.is_empty());
     let untested = blocks.into_iter().filter(|block| !tested.contains(&compact(block)));
     assert_none(
-        "the tests of examples/accounts do not have this",
+        "examples/accounts does not contain this code",
         untested.map(str::to_owned),
     );
 }
 
-/// The rows of the first table that begins so.
-fn table<'a>(text: &'a str, header: &str) -> Vec<&'a str> {
+/// Returns the rows below the header of the first table that begins with `header`.
+pub(crate) fn table_rows<'a>(text: &'a str, header: &str) -> Vec<&'a str> {
     let rows = text.lines().skip_while(|line| !line.starts_with(header));
-    let rows: Vec<_> = rows.take_while(|line| line.starts_with('|')).collect();
-    assert!(rows.len() > 2, "there is no table {header}");
+    let rows: Vec<_> = rows.take_while(|line| line.starts_with('|')).skip(2).collect();
+    assert!(!rows.is_empty(), "there is no table {header}");
     rows
 }
 
-/// Users look for what they see. A text that was reworded in the code must be reworded there, too.
+/// Users search the page for the message that they see, so it must quote the current wording.
 #[test]
-fn every_text_that_troubleshooting_explains_is_in_the_sources() {
-    let sources: Vec<_> = ["lock-runtime/src", "lock-macros/src", "lock-kubernetes/src"]
+fn troubleshooting_quotes_existing_messages() {
+    let sources: Vec<_> = files("lock-runtime/src", ".rs")
         .into_iter()
-        .flat_map(|folder| files(folder, ".rs"))
         .chain(files("lock-runtime/src", ".sql"))
-        .map(|file| strings(&file.text))
+        .map(|file| join_continued_lines(&file.text))
         .collect();
     let page = read("lock-runtime/src/guide/troubleshooting.md");
     let first_cells = page
         .lines()
-        .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-    let texts: Vec<_> = first_cells.flat_map(|cell| cell.split('…')).map(str::trim).collect();
-    assert!(texts.len() > 30, "this test does not find the texts: {texts:?}");
+        .filter_map(|line| line.strip_prefix('|')?.split('|').next());
+    let texts: Vec<_> = first_cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .collect();
+    assert!(texts.len() > 10, "this test does not find the texts: {texts:?}");
     let unknown = texts
         .into_iter()
         .filter(|text| !sources.iter().any(|source| source.contains(text)));
     assert_none("no source has this text", unknown.map(str::to_owned));
 }
 
-/// Texts may go over several lines, each of which ends with a backslash.
-fn strings(source: &str) -> String {
+/// Joins string literals that continue on the next line after a backslash.
+fn join_continued_lines(source: &str) -> String {
     let mut lines = source.split("\\\n");
     let first = lines.next().unwrap_or_default().to_owned();
     lines.fold(first, |text, line| text + line.trim_start())
 }
 
-/// The code block around the script is compiled by the documentation tests; here it runs.
 #[test]
-fn the_redis_script_takes_new_fences_and_refuses_old_ones() {
-    let page = read("lock-runtime/src/guide/lost_leases.md");
-    let (_, script) = page.split_once("const SET_ADDRESS: &str = r#\"").unwrap();
-    let (script, _) = script.split_once("\"#;").unwrap();
+fn documented_redis_script_rejects_older_fencing_token() {
+    let page = read("lock-runtime/src/guide/protecting_data.md");
+    let (_, script) = page.split_once("```lua").unwrap();
+    let (script, _) = script.split_once("```").unwrap();
 
     let server = RedisServer::start();
     let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
@@ -137,7 +136,7 @@ fn the_redis_script_takes_new_fences_and_refuses_old_ones() {
             .invoke(&mut connection)
             .unwrap()
     };
-    // Of the size that fencing tokens have: microseconds since 1970.
+    // Real fencing tokens are this large: they count microseconds since 1970.
     let first = 1_700_000_000_000_001;
     assert!(write(first, "old"));
     assert!(write(first, "old, second write of one hold"));
