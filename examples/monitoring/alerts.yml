@@ -14,7 +14,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} lost {{ $labels.lock }} ({{ $labels.error_type }}) while working under the lock"
-          action: "Find the event `lease lost` in the instance's log, and check what was written last. See `lost_leases` in the guide."
+          action: "Find the event `lease lost` in the instance's log, and check what was written last. See `protecting_data` in the guide."
 
       # Change `le` if a ttl is shorter than 3 s: its renewals would always count as late.
       - alert: DistributedLockRenewedLate

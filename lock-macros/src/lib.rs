@@ -55,7 +55,7 @@ use error::Errors;
 /// Options: `key`, `keys`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
 /// `fingerprint`, `delay`, `attempts`, `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`,
 /// `compensate`, `reentrant`, `error`, `manager`, `crate`. The documentation of `lock_runtime`
-/// explains each of them, with its default and its bounds, on the page `guide::attribute`.
+/// explains each of them, with its default and its bounds, on the page `distributed_lock`.
 ///
 /// Each mistake causes one compile error that points at the mistake. The function is still emitted,
 /// without its lock, so that its callers cause no further errors.

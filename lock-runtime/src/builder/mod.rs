@@ -87,7 +87,7 @@ impl std::fmt::Debug for LockManagerBuilder {
 
 impl LockManagerBuilder {
     /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See
-    /// [`servers`](crate::guide::servers) for all URL formats. Required, unless
+    /// [`redis`](crate::guide::redis) for all URL formats. Required, unless
     /// [`redlock`](Self::redlock) or [`store`](Self::store) is set.
     ///
     /// ```
@@ -639,7 +639,7 @@ impl LockManagerBuilder {
 
 impl LockManager {
     /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. See
-    /// [`servers`](crate::guide::servers) for all URL formats.
+    /// [`redis`](crate::guide::redis) for all URL formats.
     ///
     /// ```
     /// use lock_runtime::LockManager;

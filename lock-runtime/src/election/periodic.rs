@@ -100,7 +100,7 @@ impl LockRequest {
     ///
     /// The lock of a crashed replica stays held for up to one ttl. If no tick may be skipped,
     /// choose a period of at least three times the ttl, so that another replica has time to retry.
-    /// See [`guide::periodic_jobs`](crate::guide::periodic_jobs) for details.
+    /// See [`guide::leaders`](crate::guide::leaders) for details.
     ///
     /// # Errors
     ///

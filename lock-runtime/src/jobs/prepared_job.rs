@@ -18,7 +18,8 @@ tokio::task_local! {
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
 /// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
-/// the job is never enqueued. [`guide::transactions`](crate::guide::transactions) has an example.
+/// the job is never enqueued. [`guide::protecting_data`](crate::guide::protecting_data) has an
+/// example.
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {

@@ -1,6 +1,6 @@
 //! Ties your own PostgreSQL transaction to a lease, or enqueues a job inside that transaction. The
 //! locks must be in the same database as your data. See
-//! [`guide::transactions`](crate::guide::transactions) and
+//! [`guide::protecting_data`](crate::guide::protecting_data) and
 //! [`guide::postgres`](crate::guide::postgres).
 //!
 //! With sqlx, use `TiedTransaction` (feature `sqlx`). Any other client runs the statements of

@@ -42,7 +42,8 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 /// ```
 ///
 /// The lock stays held until the transaction ends. If the transaction is idle for one ttl, the
-/// server closes its connection. [`guide::transactions`](crate::guide::transactions) has more.
+/// server closes its connection. [`guide::protecting_data`](crate::guide::protecting_data) has
+/// more.
 ///
 /// # Errors
 ///

@@ -45,7 +45,7 @@ async fn least(server: &RedisServer) -> LockManager {
 
 /// The command of the guide that makes a user, for its namespace `lock:`.
 fn documented() -> Vec<String> {
-    let guide = include_str!("../../../lock-runtime/src/guide/servers.md");
+    let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
     let (_, command) = guide
         .split_once("```text\nACL SETUSER locker")
         .expect("the guide has the command");
@@ -138,7 +138,7 @@ async fn a_user_for_one_prefix_may_do_everything_in_that_namespace() {
 #[tokio::test]
 async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
     let server = RedisServer::start();
-    let guide = include_str!("../../../lock-runtime/src/guide/servers.md");
+    let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
     let (_, row) = guide
         .split_once("| `shared`, `permits` | `")
         .expect("the guide has the row");

@@ -7,7 +7,7 @@ use lock_tests::RedisServer;
 use crate::functions::ship_soon;
 use crate::support::{Act, Shop, Working, counts, dead, done, hold, ms, stored, waiting};
 
-const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/servers.md");
+const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
 
 /// The rules of the smallest user that works, and those of the table's row that begins like this.
 fn rules(row: &str) -> Vec<&'static str> {

@@ -9,7 +9,7 @@ use redis::{ErrorKind, RedisError};
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// The error text for a missing ACL permission. It names every command that the Redis user may
-/// need. `guide/servers.md` lists them for each topology.
+/// need. `guide/redis.md` lists them for each topology.
 const PERMISSIONS: &str = "the Redis user lacks a permission; allow it these commands on the keys and channels of the namespace (`lock:*` by default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE. For the wait queue: TIME, EXISTS, ZADD, ZREM, ZRANGE. For `shared` and `permits`, also: ZSCORE, ZCARD, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: SCAN, GETRANGE. The server replied";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 const LOGIN_REFUSED: &str = "the Redis server refused the user or the password";
