@@ -46,19 +46,9 @@ mod tests;
 
 use error::Errors;
 
-/// Runs an async function under a distributed lock. Each call acquires the lock, runs the body, and
-/// releases the lock no matter how the body ends. The lease is renewed while the body runs.
+/// ---
 ///
-/// The function must return `Result<T, E>` with `E: From<LockError>`. Put this attribute above all
-/// others.
-///
-/// Options: `key`, `keys`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
-/// `fingerprint`, `delay`, `attempts`, `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`,
-/// `compensate`, `reentrant`, `error`, `manager`, `crate`. The documentation of `lock_runtime`
-/// explains each of them, with its default and its bounds, on the page `distributed_lock`.
-///
-/// Each mistake causes one compile error that points at the mistake. The function is still emitted,
-/// without its lock, so that its callers cause no further errors.
+/// This attribute is defined in `lock-macros`. Use it through `lock_runtime`, which documents it.
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let args = args.into();

@@ -100,8 +100,6 @@ pub use key::Key;
 pub use lease::Lease;
 pub use lease::reentrancy::current;
 #[doc = include_str!("guide/attribute.md")]
-// rustdoc appends the macro's own documentation here.
-#[doc = "# Summary\n"]
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;

@@ -24,15 +24,6 @@ fn attribute_page_lists_every_option_in_order() {
         documented, known,
         "left: the table in attribute.md; right: the macro's list"
     );
-
-    let macros = read("lock-macros/src/lib.rs");
-    let (_, listed) = macros.split_once("/// Options: ").unwrap();
-    let (listed, _) = listed.split_once('.').unwrap();
-    let listed: Vec<_> = listed.split('`').skip(1).step_by(2).collect();
-    assert_eq!(
-        listed, known,
-        "left: the attribute's own documentation; right: the macro's list"
-    );
 }
 
 #[test]

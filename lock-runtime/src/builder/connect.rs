@@ -1,0 +1,187 @@
+//! Validates a manager's settings, and connects to its backend.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::unconstrained;
+use tracing::instrument::WithSubscriber;
+
+use super::LockManagerBuilder;
+use crate::backend::url;
+use crate::context::{ManagerContext, default_owner};
+use crate::error::LockError;
+use crate::key::Key;
+use crate::manager::{LockManager, ManagerInner};
+use crate::options::{MAX_DURATION, check_ttl};
+
+/// How long [`LockManagerBuilder::connect`] waits for the backend. This must stay below 5 s,
+/// because that method's documentation promises to fail within 5 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl LockManagerBuilder {
+    /// Validates the settings, and defers connecting until the first call. Use this if the
+    /// application may start before its server.
+    ///
+    /// Until the server is reachable, calls return an error for which
+    /// [`is_unavailable`](LockError::is_unavailable) is true. If the server is a replica, is too
+    /// old or rejects the password, calls return the same error as [`connect`](Self::connect). Once
+    /// the cause is fixed, calls succeed without a restart.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// let locks = LockManager::builder().url("memory://").namespace("shop:").connect_lazy()?;
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`]. The message says how to fix the
+    /// setting.
+    pub fn connect_lazy(self) -> Result<LockManager, LockError> {
+        let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
+        check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
+        if self.default_wait > Some(MAX_DURATION) {
+            return Err(invalid("default_wait", "it is over 100 years; use a shorter duration"));
+        }
+        let owner = self.owner.unwrap_or_else(default_owner);
+        if owner.len() > 256 || owner.chars().any(char::is_control) {
+            let reason = "it must have at most 256 bytes and no control characters";
+            return Err(invalid("owner", reason));
+        }
+        if !has_complete_hash_tag(&self.settings.namespace) {
+            let reason = "it has a `{` that does not start a Redis Cluster hash tag; write a complete, non-empty tag as in `{shop}:`, or remove the `{`";
+            return Err(invalid("namespace", reason));
+        }
+        let Some(address) = self.address else {
+            let reason = "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`, or pass a `LockStore` to `.store(…)`";
+            return Err(invalid("url", reason));
+        };
+        let (backend, clock_source) = url::open(&address, &self.settings)?;
+        // Make this thread, usually the main thread, wait for pending releases when it exits. This
+        // cannot be left to the first lock call, which may run on another thread.
+        crate::background::thread_exit::wait_at_thread_exit();
+        let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
+        (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
+        (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
+        (context.wait_for_release, context.outage_timeout) = (self.wait_for_release, self.outage_timeout);
+        #[cfg(feature = "queue")]
+        {
+            context.queue = self.queue;
+        }
+        Ok(LockManager(Arc::new(ManagerInner::new(context, clock_source))))
+    }
+
+    /// Checks the settings and connects.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let locks = LockManager::builder().url("redis://127.0.0.1").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or
+    /// [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause. The
+    /// error is returned within 5 s, unless a PostgreSQL URL sets a longer `connect_timeout`, or
+    /// [`credentials`](Self::credentials) is slow.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: if the future is dropped, the connection is closed.
+    pub async fn connect(self) -> Result<LockManager, LockError> {
+        let credentials = self.settings.credentials.clone();
+        let manager = self.connect_lazy()?;
+        let credentials = credentials.filter(|_| !manager.0.context.capabilities.is_in_process);
+        let backend = Arc::clone(&manager.0.context.backend);
+        let background = manager.0.background(&Key::from(""))?;
+        // Run the check on the background runtime, but log its warnings to the caller's subscriber.
+        let check = async move {
+            // The callback may take longer than the check, which then reuses its answer.
+            if let Some(credentials) = credentials {
+                drop(credentials.fetch().await);
+            }
+            backend.check(CONNECT_TIMEOUT).await
+        };
+        let checked = unconstrained(background.spawn(check.with_current_subscriber())).await;
+        let interrupted = "the connection attempt was interrupted; retry it";
+        checked.map_err(|error| LockError::backend(None, interrupted, Some(error.into())))??;
+        Ok(manager)
+    }
+}
+
+impl LockManager {
+    /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. The guide has the URLs
+    /// of [Redis](crate::guide::redis) and [PostgreSQL](crate::guide::postgres).
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// LockManager::connect("redis://127.0.0.1:6379").await?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or
+    /// the database, or [`LockError::Unavailable`] if no server replies. The message names the part
+    /// of the URL to check. The error is returned within 5 s, unless a PostgreSQL URL sets a longer
+    /// `connect_timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: if the future is dropped, the connection is closed.
+    pub async fn connect(url: impl Into<String>) -> Result<Self, LockError> {
+        Self::builder().url(url).connect().await
+    }
+
+    /// Creates a manager that connects on the first call, for an application that may start before
+    /// its server. See [`LockManagerBuilder::connect_lazy`].
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// LockManager::connect_lazy("redis://127.0.0.1:6379")?.install()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidUrl`]. The message says how to fix the URL.
+    pub fn connect_lazy(url: impl Into<String>) -> Result<Self, LockError> {
+        Self::builder().url(url).connect_lazy()
+    }
+
+    /// Returns a builder, to set a namespace, an owner label, defaults and more.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("redis://127.0.0.1");
+    /// let locks = builder.namespace("shop:").connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn builder() -> LockManagerBuilder {
+        LockManagerBuilder::default()
+    }
+}
+
+/// Returns true if the namespace has no `{`, or has a complete, non-empty Redis Cluster hash tag
+/// such as `{shop}`. With any other namespace, the Redis keys that belong to one lock could end up
+/// in different cluster slots.
+fn has_complete_hash_tag(namespace: &str) -> bool {
+    match namespace.split_once('{') {
+        None => true,
+        Some((_, rest)) => rest.find('}').is_some_and(|end| end > 0),
+    }
+}
