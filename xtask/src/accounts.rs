@@ -48,7 +48,11 @@ pub(crate) fn test_with_old_sqlx(shell: &Shell) -> Result<()> {
 
 /// `#[sqlx::test]` takes its server from the environment, and creates a database for each test.
 fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
-    packages::missing(shell, packages::POSTGRES).provide(shell)?;
+    packages::missing(
+        shell,
+        &[packages::POSTGRES, packages::PGBOUNCER, packages::REDIS].concat(),
+    )
+    .provide(shell)?;
     let server = lock_test_postgres::PostgresServer::start();
     server.sql("ALTER ROLE shop CREATEDB");
     // The tests mostly wait.

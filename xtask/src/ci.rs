@@ -6,7 +6,9 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{accounts, bench, changes, dependencies, etcd, instructions, kubernetes, packages, programs, readme, test};
+use crate::{
+    accounts, bench, changes, dependencies, etcd, instructions, kubernetes, packages, programs, readme, release, test,
+};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -17,12 +19,13 @@ pub(crate) struct Flags {
     /// The slow steps that rarely fail, too: before a release
     #[arg(long)]
     thorough: bool,
-    /// Only the steps whose name begins like this, such as `newest` or `package`
+    /// Only the steps whose name begins like this, such as `newest` or `publish`
     #[arg(long, value_name = "STEP", conflicts_with = "thorough")]
     only: Option<String>,
 }
 
 /// When a step runs. With `--thorough`, all do.
+#[derive(Clone, Copy)]
 enum When {
     Always,
     /// A file that matches one of these git pathspecs has changed.
@@ -79,13 +82,15 @@ const ETCD: &[&str] = &[
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 30] = [
+const STEPS: &[Step] = &[
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, |shell| clippy_with(shell, "")),
     ("PostgreSQL alone", When::Always, postgres_alone),
     ("documentation", When::Always, documentation),
     ("test", When::Always, test::run),
+    ("other suites", When::Always, test::other_suites),
+    ("programs", When::Always, test::programs),
     ("compile-fail", When::Always, test::compile_fail),
     ("newest dependencies", When::Changed(MANIFESTS), dependencies::newest),
     ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
@@ -110,7 +115,8 @@ const STEPS: [Step; 30] = [
     ("instructions", When::Thorough, instructions::check),
     ("readme", When::Thorough, readme::check),
     ("links in programs", When::Thorough, programs_documentation),
-    ("package", When::Thorough, package),
+    ("publish", When::Thorough, release::dry_run),
+    ("docs.rs", When::Thorough, release::docs_rs),
     ("oldest toolchain", When::Thorough, oldest_toolchain),
 ];
 
@@ -119,7 +125,8 @@ impl Flags {
         let mut steps = Vec::from(STEPS);
         if let Some(prefix) = &self.only {
             steps.retain(|(name, ..)| name.starts_with(prefix));
-            let names = STEPS.map(|(name, ..)| name).join(", ");
+            let names: Vec<_> = STEPS.iter().map(|(name, ..)| *name).collect();
+            let names = names.join(", ");
             ensure!(!steps.is_empty(), "there is no step `{prefix}`; there are: {names}");
         } else if !self.thorough {
             let base = changes::base(shell);
@@ -231,6 +238,7 @@ pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
 fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
+    clippy_with(shell, "redlock")?;
     clippy_with(shell, "serde")?;
     clippy_with(shell, "axum,actix-web,tonic")?;
     clippy_with(shell, "sqlx")?;
@@ -289,25 +297,6 @@ fn simulation_tests(shell: &Shell) -> Result<()> {
 fn soak(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
     shell.run(&mut shell.cargo("run --package lock-chaos -- soak --calls 20000 --keys 500".split(' ')))
-}
-
-/// The libraries as crates.io would get them, built from there. A change that is not committed yet
-/// may be checked, hence `--allow-dirty`.
-fn package(shell: &Shell) -> Result<()> {
-    etcd::provide_protoc(shell)?;
-    let arguments = [
-        "package",
-        "--allow-dirty",
-        "--package",
-        "lock-macros",
-        "--package",
-        "lock-runtime",
-        "--package",
-        "lock-kubernetes",
-        "--package",
-        "lock-etcd",
-    ];
-    shell.run(&mut shell.cargo(arguments))
 }
 
 /// Where that toolchain is not installed, clippy (`incompatible_msrv`) and the tidy test (what the

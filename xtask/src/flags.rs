@@ -10,12 +10,12 @@ use crate::{bench, ci, fuzz, kubernetes, servers};
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 pub(crate) enum Task {
-    /// Run the tests, doctests included
+    /// Run the unit tests, the doctests and the main suites
     ///
     /// Each test runs once, without retries: with cargo-nextest if it is installed, else with
-    /// `cargo test`. The tests start servers of their own on 127.0.0.1 and end them: Redis,
-    /// PostgreSQL, PgBouncer, Prometheus and a browser. What is missing is installed from Debian's
-    /// packages (as root, or by sudo without a password); their services are not started.
+    /// `cargo test`. The tests start Redis and PostgreSQL on 127.0.0.1, and end them. If these are
+    /// missing, they are installed from Debian's packages (as root, or by sudo without a password);
+    /// their services are not started. `cargo xtask ci` runs all tests.
     Test {
         /// Only the tests that depend on the server, on this one; it is fetched from conda-forge or
         /// Debian into target/servers
@@ -78,12 +78,12 @@ pub(crate) enum Task {
         #[arg(long)]
         record: bool,
     },
-    /// Run mutation tests, with cargo-mutants: --list, --re hold.rs, --shard 1/8, …
+    /// Run mutation tests, with cargo-mutants: --list, --re lease/, --shard 1/8, …
     Mutants(Forwarded),
     /// Run everything that must hold before a change is merged
     ///
-    /// Formatting, clippy, documentation and the tests; CONTRIBUTING.md lists the steps. Each step
-    /// runs even if an earlier one has failed.
+    /// Formatting, clippy, documentation and the tests; each step runs even if an earlier one has
+    /// failed. It also installs PgBouncer, Prometheus and Chromium.
     Ci(ci::Flags),
 }
 

@@ -15,6 +15,7 @@ mod mutants;
 mod packages;
 mod programs;
 mod readme;
+mod release;
 mod servers;
 mod shell;
 mod test;

@@ -8,14 +8,16 @@ use crate::shell::{Shell, find_program};
 /// A program, and Debian's package that has it.
 type Program = (&'static str, &'static str);
 
-/// For programs that need only a server.
 pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
-/// For programs that need only PostgreSQL.
-pub(crate) const POSTGRES: &[Program] = &[
-    ("initdb", "postgresql"),
-    ("pgbouncer", "pgbouncer"),
-    ("pgrep", "procps"),
-];
+/// The harness finds a server's child processes with `pgrep`.
+pub(crate) const POSTGRES: &[Program] = &[("initdb", "postgresql"), ("pgrep", "procps")];
+pub(crate) const PGBOUNCER: &[Program] = &[("pgbouncer", "pgbouncer")];
+/// Creates certificates as the PostgreSQL manual does.
+pub(crate) const OPENSSL: &[Program] = &[("openssl", "openssl")];
+/// For the web page of `lock-cli`.
+pub(crate) const BROWSER: &[Program] = &[("chromium", "chromium"), ("chromedriver", "chromium-driver")];
+/// For the alert rules in `examples/monitoring`.
+pub(crate) const PROMETHEUS: &[Program] = &[("prometheus", "prometheus")];
 /// Shifts the clock of a process.
 pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
 /// Builds etcd-client, and downloads etcd.
@@ -23,20 +25,6 @@ pub(crate) const ETCD: &[Program] = &[
     ("protoc", "protobuf-compiler"),
     ("protoc", "libprotobuf-dev"),
     ("curl", "curl"),
-];
-/// For all tests.
-pub(crate) const ALL: &[Program] = &[
-    ("redis-server", "redis-server"),
-    POSTGRES[0],
-    POSTGRES[1],
-    POSTGRES[2],
-    // Certificates as the PostgreSQL manual creates them.
-    ("openssl", "openssl"),
-    // The operator's page.
-    ("chromium", "chromium"),
-    ("chromedriver", "chromium-driver"),
-    // The alert rules.
-    ("prometheus", "prometheus"),
 ];
 
 /// Installs packages and starts no service.
@@ -50,7 +38,7 @@ pub(crate) struct Missing {
     prefix: Option<&'static [&'static str]>,
 }
 
-/// Looks; changes nothing.
+/// Finds out which of these programs are not installed.
 pub(crate) fn missing(shell: &Shell, needed: &[Program]) -> Missing {
     let programs = needed.iter().copied().filter(|(program, _)| !is_installed(program));
     let programs: Vec<_> = programs.collect();

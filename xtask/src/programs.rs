@@ -23,7 +23,7 @@ pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
 pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     let on_postgres = arguments.first().is_some_and(|task| task == "postgres");
     let servers = if on_postgres {
-        packages::POSTGRES
+        &[packages::POSTGRES, packages::PGBOUNCER].concat()[..]
     } else {
         packages::REDIS
     };

@@ -1,70 +1,114 @@
-//! `cargo xtask test`: the tests of the workspace, once; with `--server`, those that depend on the
-//! server.
+//! `cargo xtask test`, and the steps of `cargo xtask ci` that run the other tests.
 
+use std::fs;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lock_test_postgres::SharedServer;
 
-use crate::packages;
+use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, POSTGRES, PROMETHEUS, REDIS};
 use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
-/// The same for every run: with other packages, cargo would build the libraries again with other
-/// features. The models do not link the library, and Kubernetes and etcd need servers of their own,
-/// so they are steps of `cargo xtask ci`.
-const PACKAGES: [&str; 4] = [
+/// The library and its test suites. Cargo would build them again for another set of packages,
+/// because the features of their dependencies would differ.
+const LIBRARY: &[&str] = &[
+    "--package=lock-macros",
+    "--package=lock-runtime",
+    "--package=lock-tests",
+];
+
+/// The CLI, the examples, the simulation and the chaos tests. The models and the two stores are
+/// steps of their own.
+const PROGRAMS: &[&str] = &[
     "--workspace",
+    "--exclude=lock-macros",
+    "--exclude=lock-runtime",
+    "--exclude=lock-tests",
     "--exclude=lock-models",
     "--exclude=lock-kubernetes",
     "--exclude=lock-etcd",
 ];
 
-/// The test programs that run on every backend.
+/// The suites of `cargo xtask test`. They need no server but Redis and PostgreSQL.
+const MAIN_SUITES: [&str; 2] = ["behaviour", "shapes"];
+
+/// The suites that run on every backend.
 const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "jobs", "faults"];
 
 /// The tests mostly wait, for a ttl or for a server. `.cargo/nextest.toml` has the same number.
 const THREADS: &str = "12";
 
-/// Runs the tests.
+/// Runs the library's unit tests, its main suites and its doctests.
 ///
 /// # Errors
-/// When a program is missing, or anything fails.
+/// When a server is missing, or a test fails.
 pub(crate) fn run(shell: &Shell) -> Result<()> {
-    let missing = packages::missing(shell, packages::ALL);
-    println!("cargo xtask test: the tests of the workspace, doctests and examples included, without retries");
-    println!("  `cargo xtask ui` runs the compile-fail tests, `cargo xtask kubernetes` and `etcd` those of the stores");
+    let missing = packages::missing(shell, &[REDIS, POSTGRES].concat());
+    println!("cargo xtask test: unit tests, doctests, and the API in process, on Redis and on PostgreSQL");
+    println!("  `cargo xtask ci` runs all other tests too");
     println!("  {}", missing.describe());
     missing.provide(shell)?;
-    let has_nextest = shell.succeeds(&mut shell.cargo(["nextest", "--version"]));
-    let postgres = SharedServer::start();
-    if !has_nextest {
-        println!("  cargo-nextest is not installed, so one test program runs after the other");
-        return shell.run(cargo_test(shell).envs(postgres.environment()));
-    }
-    let mut nextest = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
-    // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop it
-    // halfway.
-    nextest.env("NEXTEST_DOUBLE_SPAWN", "0");
-    let tests = shell.run(nextest.args(PACKAGES).envs(postgres.environment()));
-    let doctests = shell.run(cargo_test(shell).arg("--doc").envs(postgres.environment()));
-    tests.and(doctests)
+    let mut targets = Vec::from(MAIN_SUITES.map(|suite| format!("--test={suite}")));
+    targets.push("--lib".to_owned());
+    let tests = run_targets(shell, LIBRARY, &targets);
+    tests.and(shell.run(cargo_test(shell, LIBRARY).arg("--doc")))
 }
 
-/// Runs the compile-fail tests, with the libraries that [`run`] has built.
+/// Runs the suites in `tests/tests` that [`run`] leaves out.
+///
+/// # Errors
+/// When a program is missing, or a test fails.
+pub(crate) fn other_suites(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
+    let mut targets = Vec::new();
+    for entry in fs::read_dir(shell.root().join("tests/tests")).context("cannot read tests/tests")? {
+        let path = entry?.path();
+        let suite = path.file_stem().unwrap_or_default().to_string_lossy();
+        if !MAIN_SUITES.contains(&&*suite) && !suite.starts_with('.') {
+            targets.push(format!("--test={suite}"));
+        }
+    }
+    run_targets(shell, LIBRARY, &targets)
+}
+
+/// Runs the tests of the CLI and the examples, and short runs of the simulation and of chaos.
+///
+/// # Errors
+/// When a program is missing, or a test fails.
+pub(crate) fn programs(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, BROWSER, PROMETHEUS].concat()).provide(shell)?;
+    let tests = run_targets(shell, PROGRAMS, &[]);
+    tests.and(shell.run(cargo_test(shell, PROGRAMS).arg("--doc")))
+}
+
+/// Uses cargo-nextest if it is installed, because that runs the suites at the same time.
+fn run_targets(shell: &Shell, packages: &[&str], targets: &[String]) -> Result<()> {
+    let mut command = cargo_test(shell, packages);
+    if shell.succeeds(&mut shell.cargo(["nextest", "--version"])) {
+        command = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
+        // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop
+        // it halfway.
+        command.env("NEXTEST_DOUBLE_SPAWN", "0").args(packages);
+    }
+    let postgres = SharedServer::start();
+    shell.run(command.args(targets).envs(postgres.environment()))
+}
+
+/// Runs the compile-fail tests, with the libraries that [`programs`] has built.
 ///
 /// # Errors
 /// When a message of the compiler differs.
 pub(crate) fn compile_fail(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell).args(["--test", "ui"]))
+    shell.run(cargo_test(shell, PROGRAMS).args(["--test", "ui"]))
 }
 
-/// Builds the tests and the programs that they start.
+/// Builds what [`programs`] runs.
 ///
 /// # Errors
 /// When the build fails.
 pub(crate) fn build(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell).args(["--no-run", "--quiet"]))
+    shell.run(cargo_test(shell, PROGRAMS).args(["--no-run", "--quiet"]))
 }
 
 /// Runs the tests whose outcome depends on the server, on one of `servers::names()`.
@@ -98,8 +142,8 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
 /// # Errors
 /// When a program is missing, or anything fails.
 pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
-    packages::missing(shell, packages::REDIS).provide(shell)?;
-    let mut command = cargo_test(shell);
+    packages::missing(shell, REDIS).provide(shell)?;
+    let mut command = cargo_test(shell, LIBRARY);
     command.args([
         "--features",
         "lock-runtime/tls-aws-lc-rs",
@@ -114,16 +158,16 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
 
 fn backend_suites(shell: &Shell, backend: &str) -> Result<Command> {
     // Some tests of these suites name their servers themselves.
-    packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
-    let mut command = cargo_test(shell);
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
+    let mut command = cargo_test(shell, LIBRARY);
     command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));
     command.env("LOCK_TESTS_BACKENDS", backend);
     Ok(command)
 }
 
-fn cargo_test(shell: &Shell) -> Command {
+fn cargo_test(shell: &Shell, packages: &[&str]) -> Command {
     let mut command = shell.cargo(["test", "--no-fail-fast"]);
-    command.args(PACKAGES);
+    command.args(packages);
     if std::env::var_os("RUST_TEST_THREADS").is_none() {
         command.env("RUST_TEST_THREADS", THREADS);
     }
