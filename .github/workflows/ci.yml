@@ -1,0 +1,38 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  # Before a release.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      # The compile-fail tests compare this version's messages word for word.
+      RUSTUP_TOOLCHAIN: 1.95.0
+      # Slow steps run only if their files differ from this commit.
+      CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: Swatinem/rust-cache@v2
+      - uses: taiki-e/install-action@nextest
+      # Installs the Kubernetes API server.
+      - uses: mamba-org/setup-micromamba@v2
+      - if: github.event_name != 'workflow_dispatch'
+        run: cargo xtask ci
+      - if: github.event_name == 'workflow_dispatch'
+        run: rustup toolchain install 1.88 --profile minimal && cargo xtask ci --thorough
