@@ -3,28 +3,30 @@
 use std::time::Duration;
 
 use lock_runtime::jobs::{Cancellation, FailureReason, JobOutcome, JobState, Ticket};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
 
-use crate::functions::ship_hastily;
-use crate::support::{Act, SOON, Shop, counts, dead, done, end, hold, hold_key, ms, no_violation, stored, waiting};
+use crate::functions::ship_short_hold;
+use crate::support::{
+    Action, Shop, assert_exclusive, counts, get_job, hold, hold_key, ms, until_dead, until_done, until_ended, waiting,
+};
 
 #[tokio::test]
 async fn a_cancelled_call_never_runs() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let queue = fixture.manager().queue();
         let guard = hold(fixture.another_manager(), 7).await;
-        shop.store(7, "first", Act::Note).await;
-        let ticket = shop.store(7, "cancelled", Act::Note).await;
-        let last = shop.store(7, "last", Act::Note).await;
+        shop.enqueue(7, "first", Action::Succeed).await;
+        let ticket = shop.enqueue(7, "cancelled", Action::Succeed).await;
+        let last = shop.enqueue(7, "last", Action::Succeed).await;
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
         assert_eq!(queue.get(ticket).await.unwrap(), None);
         assert_eq!(waiting(fixture.manager()).await, 2);
-        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
+        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
-        done(fixture.manager(), last).await;
-        assert_eq!(shop.begun(), ["first", "last"]);
+        until_done(fixture.manager(), last).await;
+        assert_eq!(shop.started(), ["first", "last"]);
         worker.stop().await;
     })
     .await;
@@ -32,16 +34,16 @@ async fn a_cancelled_call_never_runs() {
 
 #[tokio::test]
 async fn the_next_call_runs_when_the_first_of_its_key_is_cancelled() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
-        let first = shop.store(7, "cancelled", Act::Note).await;
-        let last = shop.store(7, "last", Act::Note).await;
+        let first = shop.enqueue(7, "cancelled", Action::Succeed).await;
+        let last = shop.enqueue(7, "last", Action::Succeed).await;
         let worker = shop.work(fixture.manager());
         fixture.manager().queue().cancel(first).await.unwrap();
         guard.release().await.unwrap();
-        done(fixture.manager(), last).await;
-        assert_eq!(shop.begun(), ["last"]);
+        until_done(fixture.manager(), last).await;
+        assert_eq!(shop.started(), ["last"]);
         worker.stop().await;
     })
     .await;
@@ -49,16 +51,16 @@ async fn the_next_call_runs_when_the_first_of_its_key_is_cancelled() {
 
 #[tokio::test]
 async fn a_call_that_runs_is_not_cancelled_and_goes_on() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
+        shop.until_running(1).await;
         let queue = fixture.another_manager().queue();
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Running);
-        shop.open(1);
-        done(fixture.manager(), ticket).await;
-        assert_eq!(shop.ended(), ["gate"]);
+        shop.open_gate(1);
+        until_done(fixture.manager(), ticket).await;
+        assert_eq!(shop.finished(), ["gate"]);
         worker.stop().await;
     })
     .await;
@@ -66,17 +68,17 @@ async fn a_call_that_runs_is_not_cancelled_and_goes_on() {
 
 #[tokio::test]
 async fn cancelling_a_call_that_has_ended_finds_nothing_and_cancelling_twice_says_the_same_twice() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let queue = fixture.manager().queue();
         let worker = shop.work(fixture.manager());
-        let ticket = shop.store_free(7, "call", Act::Note).await;
-        done(fixture.manager(), ticket).await;
+        let ticket = shop.enqueue_free(7, "job", Action::Succeed).await;
+        until_done(fixture.manager(), ticket).await;
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::NotFound);
-        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Done);
+        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Done);
 
         let _held = hold(fixture.another_manager(), 8).await;
-        let ticket = shop.store(8, "call", Act::Note).await;
+        let ticket = shop.enqueue(8, "job", Action::Succeed).await;
         // As after a lost reply: it will not run, whichever of the two did it.
         for _ in 0..2 {
             assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
@@ -88,16 +90,16 @@ async fn cancelling_a_call_that_has_ended_finds_nothing_and_cancelling_twice_say
 
 #[tokio::test]
 async fn a_dead_letter_that_is_cancelled_is_forgotten() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let queue = fixture.manager().queue();
         let worker = shop.work(fixture.manager());
-        let ticket = shop.store_free(7, "bad", Act::Fail("no stock".into())).await;
-        dead(fixture.manager(), ticket).await;
+        let ticket = shop.enqueue_free(7, "bad", Action::Fail("no stock".into())).await;
+        until_dead(fixture.manager(), ticket).await;
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(queue.get(ticket).await.unwrap(), None);
-        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
+        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         worker.stop().await;
     })
     .await;
@@ -105,26 +107,26 @@ async fn a_dead_letter_that_is_cancelled_is_forgotten() {
 
 #[tokio::test]
 async fn a_dead_letter_that_is_retried_runs_again_after_the_calls_of_its_key() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let queue = fixture.manager().queue();
         let worker = shop.work(fixture.manager());
-        let ticket = shop.store_free(7, "bad", Act::Fail("no stock".into())).await;
-        let first = dead(fixture.manager(), ticket).await;
+        let ticket = shop.enqueue_free(7, "bad", Action::Fail("no stock".into())).await;
+        let first = until_dead(fixture.manager(), ticket).await;
         worker.stop().await;
 
         let guard = hold(fixture.another_manager(), 7).await;
-        shop.store(7, "meanwhile", Act::Note).await;
+        shop.enqueue(7, "meanwhile", Action::Succeed).await;
         assert!(queue.retry(ticket).await.unwrap());
-        let call = stored(fixture.manager(), ticket).await;
-        assert_eq!((call.cause(), call.attempts_made()), (None, 0), "{call:?}");
+        let job = get_job(fixture.manager(), ticket).await;
+        assert_eq!((job.cause(), job.attempts_made()), (None, 0), "{job:?}");
         assert_eq!(counts(fixture.manager()).await[3], 0);
-        let last = shop.store(7, "last", Act::Note).await;
+        let last = shop.enqueue(7, "last", Action::Succeed).await;
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
-        done(fixture.manager(), last).await;
-        assert_eq!(shop.begun(), ["bad", "meanwhile", "bad", "last"]);
-        let second = dead(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), last).await;
+        assert_eq!(shop.started(), ["bad", "meanwhile", "bad", "last"]);
+        let second = until_dead(fixture.manager(), ticket).await;
         assert!(second.died_at() > first.died_at());
         worker.stop().await;
     })
@@ -133,15 +135,15 @@ async fn a_dead_letter_that_is_retried_runs_again_after_the_calls_of_its_key() {
 
 #[tokio::test]
 async fn a_call_that_is_retried_runs_soon_where_its_lock_is_free() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let worker = shop.work(fixture.manager());
-        let ticket = shop.store_free(7, "bad", Act::Fail("no stock".into())).await;
-        dead(fixture.manager(), ticket).await;
+        let ticket = shop.enqueue_free(7, "bad", Action::Fail("no stock".into())).await;
+        until_dead(fixture.manager(), ticket).await;
         assert!(fixture.another_manager().queue().retry(ticket).await.unwrap());
         let twice = async || shop.runs("bad") == 2;
-        eventually("it runs again", SOON, twice).await;
-        dead(fixture.manager(), ticket).await;
+        eventually("it runs again", TIMEOUT, twice).await;
+        until_dead(fixture.manager(), ticket).await;
         worker.stop().await;
     })
     .await;
@@ -149,23 +151,20 @@ async fn a_call_that_is_retried_runs_soon_where_its_lock_is_free() {
 
 #[tokio::test]
 async fn a_call_that_is_retried_has_all_its_attempts_again() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "hasty:7").await;
-        let outcome = ship_hastily(&shop, 7, "slow".into(), Act::Hang).await.unwrap();
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let guard = hold_key(fixture.another_manager(), "brief:7").await;
+        let outcome = ship_short_hold(&shop, 7, "slow".into(), Action::Hang).await.unwrap();
         let ticket = outcome.ticket().unwrap();
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
-        dead(fixture.manager(), ticket).await;
+        until_dead(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("slow"), 3);
         assert!(fixture.manager().queue().retry(ticket).await.unwrap());
-        let call = dead(fixture.manager(), ticket).await;
-        assert_eq!(
-            (call.cause(), call.attempts_made()),
-            (Some(FailureReason::Exhausted), 3)
-        );
+        let job = until_dead(fixture.manager(), ticket).await;
+        assert_eq!((job.cause(), job.attempts_made()), (Some(FailureReason::Exhausted), 3));
         assert_eq!(shop.runs("slow"), 6);
-        no_violation(&shop);
+        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -173,23 +172,23 @@ async fn a_call_that_is_retried_has_all_its_attempts_again() {
 
 #[tokio::test]
 async fn only_dead_letters_are_retried() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let queue = fixture.manager().queue();
         let worker = shop.work(fixture.manager());
-        let gone = shop.store_free(1, "done", Act::Note).await;
-        done(fixture.manager(), gone).await;
-        let runs = shop.store_free(2, "runs", Act::Gate).await;
-        shop.until_inside(1).await;
+        let gone = shop.enqueue_free(1, "done", Action::Succeed).await;
+        until_done(fixture.manager(), gone).await;
+        let runs = shop.enqueue_free(2, "runs", Action::Gate).await;
+        shop.until_running(1).await;
         let _held = hold(fixture.another_manager(), 3).await;
-        let waits = shop.store(3, "waits", Act::Note).await;
+        let waits = shop.enqueue(3, "waits", Action::Succeed).await;
         for ticket in [gone, runs, waits] {
             assert!(!queue.retry(ticket).await.unwrap());
         }
         assert_eq!(queue.retry_all().await.unwrap(), 0);
-        shop.open(1);
-        done(fixture.manager(), runs).await;
-        assert_eq!(shop.begun(), ["done", "runs"]);
+        shop.open_gate(1);
+        until_done(fixture.manager(), runs).await;
+        assert_eq!(shop.started(), ["done", "runs"]);
         worker.stop().await;
     })
     .await;
@@ -201,10 +200,10 @@ async fn dead_letters(fixture: &Fixture, shop: &Shop, count: u64) -> Vec<Ticket>
     let mut tickets = Vec::new();
     for order in 0..count {
         let name = format!("bad {order}");
-        tickets.push(shop.store_free(order, &name, Act::Fail("no stock".into())).await);
+        tickets.push(shop.enqueue_free(order, &name, Action::Fail("no stock".into())).await);
     }
     for ticket in &tickets {
-        dead(fixture.manager(), *ticket).await;
+        until_dead(fixture.manager(), *ticket).await;
     }
     worker.stop().await;
     tickets
@@ -212,8 +211,8 @@ async fn dead_letters(fixture: &Fixture, shop: &Shop, count: u64) -> Vec<Ticket>
 
 #[tokio::test]
 async fn all_dead_letters_are_retried_at_once() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let tickets = dead_letters(&fixture, &shop, 12).await;
         let queue = fixture.manager().queue();
         assert_eq!(queue.retry_all().await.unwrap(), 12);
@@ -221,9 +220,9 @@ async fn all_dead_letters_are_retried_at_once() {
         assert_eq!(waiting(fixture.manager()).await, 12);
         let worker = shop.work(fixture.manager());
         for ticket in tickets {
-            dead(fixture.manager(), ticket).await;
+            until_dead(fixture.manager(), ticket).await;
         }
-        assert_eq!(shop.begun().len(), 24);
+        assert_eq!(shop.started().len(), 24);
         worker.stop().await;
     })
     .await;
@@ -231,8 +230,8 @@ async fn all_dead_letters_are_retried_at_once() {
 
 #[tokio::test]
 async fn dead_letters_older_than_that_are_forgotten() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let old = dead_letters(&fixture, &shop, 3).await;
         let queue = fixture.manager().queue();
         assert_eq!(queue.purge(Duration::from_secs(3600)).await.unwrap(), 0);
@@ -246,7 +245,7 @@ async fn dead_letters_older_than_that_are_forgotten() {
         assert_eq!(queue.purge(between.elapsed().unwrap()).await.unwrap(), 3);
         for ticket in old {
             assert_eq!(queue.get(ticket).await.unwrap(), None);
-            assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
+            assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         }
         assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap()[0].ticket(), fresh);
         assert_eq!(queue.purge(Duration::ZERO).await.unwrap(), 1);
@@ -257,10 +256,10 @@ async fn dead_letters_older_than_that_are_forgotten() {
 
 #[tokio::test]
 async fn forgetting_dead_letters_leaves_calls_alone_that_wait() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
-        shop.store(7, "waits", Act::Note).await;
+        shop.enqueue(7, "waits", Action::Succeed).await;
         assert_eq!(fixture.manager().queue().purge(Duration::ZERO).await.unwrap(), 0);
         assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
     })

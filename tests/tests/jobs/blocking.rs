@@ -5,28 +5,28 @@ use std::time::Duration;
 use lock_runtime::jobs::JobState;
 use lock_tests::{Fixture, each_backend};
 
-use crate::support::{Act, Shop, Working, done, ms, no_violation};
+use crate::support::{Action, Shop, WorkerTask, assert_exclusive, ms, until_done};
 
 /// Shorter than each body here.
 const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
 async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "slow", Act::Linger { ms: 4_000 }).await;
-        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
-        shop.until_inside(1).await;
-        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
+        let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        shop.until_running(1).await;
+        let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
         let queue = fixture.manager().queue();
-        while let Some(call) = queue.get(ticket).await.unwrap() {
-            let stands = (call.state(), call.worker(), call.attempts_made());
+        while let Some(job) = queue.get(ticket).await.unwrap() {
+            let stands = (job.state(), job.worker(), job.attempts_made());
             assert_eq!(stands, (JobState::Running, Some("one"), 0));
             tokio::time::sleep(ms(20)).await;
         }
-        done(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("slow"), 1);
-        no_violation(&shop);
+        assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
     })
@@ -35,14 +35,14 @@ async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
-        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
-        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
-        done(fixture.manager(), ticket).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
+        let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+        until_done(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("busy"), 1);
-        no_violation(&shop);
+        assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
     })
@@ -52,8 +52,8 @@ async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
 #[tokio::test]
 async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::on(fixture.manager());
-    let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
+    let shop = Shop::new(fixture.manager());
+    let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
     // On a runtime of its own, of one thread.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -61,11 +61,11 @@ async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(busy.run_until(stopped))
     });
-    shop.until_begun(1).await;
-    let other = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
-    done(fixture.manager(), ticket).await;
+    shop.until_started(1).await;
+    let other = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+    until_done(fixture.manager(), ticket).await;
     assert_eq!(shop.runs("busy"), 1);
-    no_violation(&shop);
+    assert_exclusive(&shop);
     let _ = stop.send(());
     tokio::task::spawn_blocking(|| thread.join())
         .await

@@ -19,7 +19,7 @@ impl Child {
 
     /// Stores calls for one order, whose lock must be taken, by that way; the bodies of calls that
     /// run write down what they do on `record`.
-    pub(crate) fn store(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
+    pub(crate) fn enqueue(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
         let (record, order) = (record.url(), order.to_string());
         let mut arguments = vec!["store", url, &record, namespace, &order];
         arguments.extend(names);
@@ -31,13 +31,13 @@ impl Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])
     }
 
-    /// As [`Child::work`]; each body waits in its middle until [`Child::let_go`].
-    pub(crate) fn work_that_waits(url: &str, record: &RedisServer, namespace: &str) -> Child {
+    /// As [`Child::work`]; each body waits in its middle until [`Child::open_gate`].
+    pub(crate) fn work_gated(url: &str, record: &RedisServer, namespace: &str) -> Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "waits"])
     }
 
     /// Lets one body continue.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn open_gate(&mut self) {
         self.0.write_line("go");
     }
 
@@ -73,7 +73,7 @@ impl Child {
 }
 
 /// Takes the lock of an order as a client that knows nothing of us.
-pub(crate) fn take(server: &RedisServer, namespace: &str, order: u64) {
+pub(crate) fn foreign_acquire(server: &RedisServer, namespace: &str, order: u64) {
     server.cli(&[
         "SET",
         &format!("{namespace}order:{order}"),
@@ -84,14 +84,14 @@ pub(crate) fn take(server: &RedisServer, namespace: &str, order: u64) {
 }
 
 /// Gives it back, in silence.
-pub(crate) fn give_back(server: &RedisServer, namespace: &str, order: u64) {
+pub(crate) fn foreign_release(server: &RedisServer, namespace: &str, order: u64) {
     server.cli(&["DEL", &format!("{namespace}order:{order}")]);
 }
 
 /// Stores calls whose lock is free then.
-pub(crate) fn stored(server: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
-    take(server, namespace, order);
-    let mut child = Child::store(&server.url(), server, namespace, order, names);
+pub(crate) fn enqueue_in_child(server: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
+    foreign_acquire(server, namespace, order);
+    let mut child = Child::enqueue(&server.url(), server, namespace, order, names);
     let tickets = names.iter().map(|_| {
         let line = child.line();
         let ticket = line.strip_prefix("stored ").unwrap_or_else(|| panic!("{line}"));
@@ -99,7 +99,7 @@ pub(crate) fn stored(server: &RedisServer, namespace: &str, order: u64, names: &
     });
     let tickets = tickets.collect();
     child.finish();
-    give_back(server, namespace, order);
+    foreign_release(server, namespace, order);
     tickets
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn record(server: &RedisServer, namespace: &str) -> Vec<String> {
 }
 
 /// How often this line was written down.
-pub(crate) fn written(server: &RedisServer, namespace: &str, line: &str) -> usize {
+pub(crate) fn times_recorded(server: &RedisServer, namespace: &str, line: &str) -> usize {
     record(server, namespace)
         .iter()
         .filter(|written| *written == line)
@@ -118,7 +118,7 @@ pub(crate) fn written(server: &RedisServer, namespace: &str, line: &str) -> usiz
 }
 
 /// How many calls are stored: waiting, running or dead.
-pub(crate) fn jobs(server: &RedisServer, namespace: &str) -> usize {
+pub(crate) fn job_count(server: &RedisServer, namespace: &str) -> usize {
     let payloads = format!("{namespace}distributed-lock:{{queue:{namespace}}}:payloads");
     server.cli(&["HLEN", &payloads]).parse().unwrap()
 }

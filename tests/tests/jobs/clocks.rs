@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use lock_runtime::LockManager;
 use lock_tests::{Fixture, Proxy, RedisServer};
 
-use crate::functions::{ship_hastily, ship_soon};
-use crate::support::{Act, Shop, Working, dead, done, hold, hold_key, ms, stored, until_postponed};
+use crate::functions::{ship_short_delay, ship_short_hold};
+use crate::support::{Action, Shop, WorkerTask, get_job, hold, hold_key, ms, until_dead, until_done, until_postponed};
 
 /// The server's clock.
 fn server_time(server: &RedisServer) -> SystemTime {
@@ -22,19 +22,19 @@ fn server_time(server: &RedisServer) -> SystemTime {
 #[tokio::test]
 async fn the_times_of_a_call_are_the_servers() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let guard = hold(fixture.another_manager(), 7).await;
     // The resolution is a millisecond.
     let before = server_time(server) - ms(1);
-    let ticket = shop.store(7, "call", Act::Fail("no stock".into())).await;
+    let ticket = shop.enqueue(7, "job", Action::Fail("no stock".into())).await;
     let after = server_time(server);
-    let call = stored(fixture.manager(), ticket).await;
-    assert!(before <= call.stored_at() && call.stored_at() <= after);
+    let job = get_job(fixture.manager(), ticket).await;
+    assert!(before <= job.stored_at() && job.stored_at() <= after);
     let worker = shop.work(fixture.manager());
     let before = server_time(server) - ms(1);
     guard.release().await.unwrap();
-    let call = dead(fixture.manager(), ticket).await;
-    let died = call.died_at().unwrap();
+    let job = until_dead(fixture.manager(), ticket).await;
+    let died = job.died_at().unwrap();
     assert!(before <= died && died <= server_time(server));
     worker.stop().await;
 }
@@ -44,22 +44,24 @@ async fn no_client_sends_a_time_of_its_own() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
-    let shop = Shop::on(&locks);
-    let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
+    let shop = Shop::new(&locks);
+    let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
     // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted,
     // retried, cancelled.
-    let good = shop.store_free(1, "good", Act::Linger { ms: 900 }).await;
-    done(&locks, good).await;
-    let guard = hold_key(&locks, "hasty:2").await;
-    let lost = ship_hastily(&shop, 2, "lost".into(), Act::HangOnce).await.unwrap();
+    let good = shop.enqueue_free(1, "good", Action::Sleep { ms: 900 }).await;
+    until_done(&locks, good).await;
+    let guard = hold_key(&locks, "brief:2").await;
+    let lost = ship_short_hold(&shop, 2, "lost".into(), Action::HangOnce)
+        .await
+        .unwrap();
     guard.release().await.unwrap();
-    done(&locks, lost.ticket().unwrap()).await;
+    until_done(&locks, lost.ticket().unwrap()).await;
     let guard = hold(&locks, 3).await;
-    let hopeless = ship_soon(&shop, 3, "hopeless".into(), Act::Fail("no stock".into())).await;
+    let hopeless = ship_short_delay(&shop, 3, "hopeless".into(), Action::Fail("no stock".into())).await;
     let hopeless = hopeless.unwrap().ticket().unwrap();
     until_postponed(&locks, hopeless).await;
     guard.release().await.unwrap();
-    dead(&locks, hopeless).await;
+    until_dead(&locks, hopeless).await;
     assert!(locks.queue().retry(hopeless).await.unwrap());
     locks.queue().counts().await.unwrap();
     worker.stop().await;

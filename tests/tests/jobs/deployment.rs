@@ -3,12 +3,12 @@
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobState, Ticket};
-use lock_tests::{Fixture, eventually};
+use lock_tests::{Fixture, TIMEOUT, eventually};
 use serde_json::{Value, json};
 
 use crate::functions::ship_parcels;
 use crate::payload::{PAYLOADS, payload};
-use crate::support::{Act, SOON, Shop, dead, done, hold, stored};
+use crate::support::{Action, Shop, get_job, hold, until_dead, until_done};
 
 /// A call whose lock is free, with the payload that another version would have stored.
 async fn from_another_version(fixture: &Fixture, shop: &Shop, change: impl FnOnce(&mut Value)) -> Ticket {
@@ -32,32 +32,32 @@ fn arguments(payload: &mut Value) -> &mut serde_json::Map<String, Value> {
 /// What the body makes of the call of another version.
 async fn ran_as(change: impl FnOnce(&mut Value)) -> String {
     let fixture = Fixture::redis().await;
-    let shop = Shop::on(fixture.manager());
+    let shop = Shop::new(fixture.manager());
     let ticket = from_another_version(&fixture, &shop, change).await;
     let worker = shop.work(fixture.manager());
-    done(fixture.manager(), ticket).await;
+    until_done(fixture.manager(), ticket).await;
     worker.stop().await;
-    shop.ended().remove(0)
+    shop.finished().remove(0)
 }
 
 /// Why the call of another version waits for a worker that knows it: the cause, and the error. That
 /// costs no attempt, and a later call for its key waits behind it until it is mended.
-async fn left_because(change: impl FnOnce(&mut Value)) -> (FailureReason, String) {
+async fn reason_unsupported(change: impl FnOnce(&mut Value)) -> (FailureReason, String) {
     let fixture = Fixture::redis().await;
-    let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let mut original = Value::Null;
     let ticket = from_another_version(&fixture, &shop, |payload| {
         original = payload.clone();
         change(payload);
     });
     let ticket = ticket.await;
-    let later = shop.store_free(7, "later", Act::Note).await;
+    let later = shop.enqueue_free(7, "later", Action::Succeed).await;
     let worker = shop.work(locks);
     unsupported(locks, ticket).await;
-    let call = stored(locks, ticket).await;
-    assert_eq!(call.attempts_made(), 0);
+    let job = get_job(locks, ticket).await;
+    assert_eq!(job.attempts_made(), 0);
     assert_eq!(
-        (shop.begun(), stored(locks, later).await.attempts_made()),
+        (shop.started(), get_job(locks, later).await.attempts_made()),
         (Vec::new(), 0)
     );
     // A worker of the version that stored it.
@@ -65,23 +65,23 @@ async fn left_because(change: impl FnOnce(&mut Value)) -> (FailureReason, String
     let server = fixture.server().unwrap();
     server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &payload]);
     let knows = shop.work(fixture.another_manager());
-    done(locks, later).await;
-    assert_eq!(shop.ended(), ["2 parcels to here, with a note", "later"]);
+    until_done(locks, later).await;
+    assert_eq!(shop.finished(), ["2 parcels to here, with a note", "later"]);
     worker.stop().await;
     knows.stop().await;
-    (call.cause().unwrap(), call.last_error().unwrap().to_owned())
+    (job.cause().unwrap(), job.last_error().unwrap().to_owned())
 }
 
 async fn unsupported(locks: &LockManager, ticket: Ticket) {
-    eventually("a worker has left it to others", SOON, async || {
-        stored(locks, ticket).await.state() == JobState::Unsupported
+    eventually("a worker has left it to others", TIMEOUT, async || {
+        get_job(locks, ticket).await.state() == JobState::Unsupported
     })
     .await;
 }
 
 async fn later_calls_for_its_key_run(locks: &LockManager, shop: &Shop) {
-    let ticket = shop.store_free(7, "later", Act::Note).await;
-    done(locks, ticket).await;
+    let ticket = shop.enqueue_free(7, "later", Action::Succeed).await;
+    until_done(locks, ticket).await;
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_parameter_that_was_renamed_with_an_alias_has_the_argument_of_the_old_
 
 #[tokio::test]
 async fn a_call_with_an_argument_of_another_name_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = left_because(|payload| {
+    let (cause, error) = reason_unsupported(|payload| {
         let address = arguments(payload).remove("address").unwrap();
         arguments(payload).insert("where_to".into(), address);
     })
@@ -135,7 +135,7 @@ async fn a_call_with_an_argument_of_another_name_is_left_to_a_worker_that_knows_
 
 #[tokio::test]
 async fn a_call_with_an_argument_of_another_type_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = left_because(|payload| {
+    let (cause, error) = reason_unsupported(|payload| {
         arguments(payload).insert("parcels".into(), json!("a few"));
     })
     .await;
@@ -145,14 +145,14 @@ async fn a_call_with_an_argument_of_another_type_is_left_to_a_worker_that_knows_
 
 #[tokio::test]
 async fn a_call_of_an_unknown_function_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = left_because(|payload| payload["function"] = json!("shop::old::ship")).await;
+    let (cause, error) = reason_unsupported(|payload| payload["function"] = json!("shop::old::ship")).await;
     assert_eq!(cause, FailureReason::UnknownFunction);
     assert!(error.contains("shop::old::ship"), "{error}");
 }
 
 #[tokio::test]
 async fn a_call_in_a_format_to_come_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = left_because(|payload| payload["version"] = json!(999)).await;
+    let (cause, error) = reason_unsupported(|payload| payload["version"] = json!(999)).await;
     assert_eq!(cause, FailureReason::Unreadable);
     assert!(error.contains("999"), "{error}");
 }
@@ -160,14 +160,14 @@ async fn a_call_in_a_format_to_come_is_left_to_a_worker_that_knows_it() {
 #[tokio::test]
 async fn a_payload_that_is_no_json_is_a_dead_letter_that_can_be_looked_at() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::on(fixture.manager());
+    let shop = Shop::new(fixture.manager());
     let ticket = from_another_version(&fixture, &shop, |_| {}).await;
     let server = fixture.server().unwrap();
     server.cli(&["HSET", PAYLOADS, &ticket.to_string(), "not { json"]);
     let worker = shop.work(fixture.manager());
-    let call = dead(fixture.manager(), ticket).await;
-    assert_eq!(call.cause(), Some(FailureReason::Unreadable));
-    assert_eq!((call.function(), call.arguments()), (None, "not { json"));
+    let job = until_dead(fixture.manager(), ticket).await;
+    assert_eq!(job.cause(), Some(FailureReason::Unreadable));
+    assert_eq!((job.function(), job.arguments()), (None, "not { json"));
     later_calls_for_its_key_run(fixture.manager(), &shop).await;
     worker.stop().await;
 }
@@ -175,7 +175,7 @@ async fn a_payload_that_is_no_json_is_a_dead_letter_that_can_be_looked_at() {
 #[tokio::test]
 async fn a_dead_letter_that_was_mended_runs_when_it_is_retried() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::on(fixture.manager());
+    let shop = Shop::new(fixture.manager());
     let mut mended = Value::Null;
     let ticket = from_another_version(&fixture, &shop, |payload| {
         arguments(payload).insert("address".into(), json!("there"));
@@ -183,12 +183,12 @@ async fn a_dead_letter_that_was_mended_runs_when_it_is_retried() {
     })
     .await;
     let worker = shop.work(fixture.manager());
-    dead(fixture.manager(), ticket).await;
+    until_dead(fixture.manager(), ticket).await;
     let server = fixture.server().unwrap();
     server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &mended.to_string()]);
     assert!(fixture.manager().queue().retry(ticket).await.unwrap());
-    done(fixture.manager(), ticket).await;
-    assert_eq!(shop.ended(), ["2 parcels to there, with a note"]);
+    until_done(fixture.manager(), ticket).await;
+    assert_eq!(shop.finished(), ["2 parcels to there, with a note"]);
     worker.stop().await;
 }
 

@@ -2,26 +2,26 @@
 
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, eventually};
+use lock_tests::{Fixture, TIMEOUT, eventually};
 
-use crate::support::{Act, SOON, Shop, counts, dead, done, end, no_violation};
+use crate::support::{Action, Shop, assert_exclusive, counts, hold, until_dead, until_done, until_ended};
 
 /// Evicts these keys beside a running job, waiting ones and a dead letter. Returns how many of the
 /// four waiting jobs died.
 async fn evict(keys: &[&str]) -> usize {
     println!("without {keys:?}");
     let fixture = Fixture::redis().await;
-    let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
-    let working = shop.work(fixture.another_manager());
-    let failed = shop.store_free(1, "failed", Act::Fail("no".to_owned())).await;
-    dead(locks, failed).await;
-    let mut tickets = vec![shop.store_free(1, "1a", Act::Gate).await];
-    shop.until_inside(1).await;
-    tickets.push(shop.store(1, "1b", Act::Note).await);
-    tickets.push(shop.store(1, "1c", Act::Note).await);
-    let holder = crate::support::hold(locks, 2).await;
-    tickets.push(shop.store(2, "2a", Act::Note).await);
-    tickets.push(shop.store(2, "2b", Act::Note).await);
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let worker = shop.work(fixture.another_manager());
+    let failed = shop.enqueue_free(1, "failed", Action::Fail("no".to_owned())).await;
+    until_dead(locks, failed).await;
+    let mut tickets = vec![shop.enqueue_free(1, "1a", Action::Gate).await];
+    shop.until_running(1).await;
+    tickets.push(shop.enqueue(1, "1b", Action::Succeed).await);
+    tickets.push(shop.enqueue(1, "1c", Action::Succeed).await);
+    let holder = hold(locks, 2).await;
+    tickets.push(shop.enqueue(2, "2a", Action::Succeed).await);
+    tickets.push(shop.enqueue(2, "2b", Action::Succeed).await);
 
     let names = keys
         .iter()
@@ -34,37 +34,37 @@ async fn evict(keys: &[&str]) -> usize {
     assert_eq!(deleted, keys.len().to_string());
 
     let later = [
-        shop.store(1, "1d", Act::Note).await,
-        shop.store(2, "2c", Act::Note).await,
+        shop.enqueue(1, "1d", Action::Succeed).await,
+        shop.enqueue(2, "2c", Action::Succeed).await,
     ];
-    shop.open(1);
+    shop.open_gate(1);
     holder.release().await.unwrap();
     for ticket in later {
-        done(locks, ticket).await;
+        until_done(locks, ticket).await;
     }
     let mut died = 0;
     for ticket in tickets.into_iter().skip(1) {
-        match end(locks, ticket).await {
+        match until_ended(locks, ticket).await {
             JobOutcome::Done => {}
             JobOutcome::Dead { error, .. } if error.contains("evicted") => died += 1,
             other => panic!("{other:?}"),
         }
     }
     for order in ["1", "2"] {
-        let begun: Vec<_> = shop
-            .begun()
+        let started: Vec<_> = shop
+            .started()
             .into_iter()
             .filter(|name| name.starts_with(order))
             .collect();
-        assert!(begun.is_sorted() && !begun.is_empty(), "{begun:?}");
+        assert!(started.is_sorted() && !started.is_empty(), "{started:?}");
     }
-    eventually("only dead letters are left", SOON, async || {
+    eventually("only dead letters are left", TIMEOUT, async || {
         counts(locks).await == [0, 0, 0, died as u64 + 1]
     })
     .await;
     assert_eq!(locks.queue().list(JobState::Dead, 0, 10).await.unwrap().len(), died + 1);
-    no_violation(&shop);
-    working.stop().await;
+    assert_exclusive(&shop);
+    worker.stop().await;
     died
 }
 

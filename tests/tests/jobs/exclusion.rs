@@ -1,38 +1,38 @@
 //! A job runs under its lock like a direct call, never concurrently with another holder.
 
-use lock_tests::{Fixture, each_backend, spawn};
+use lock_tests::{each_backend, spawn};
 use tokio::task::yield_now;
 
 use crate::functions::{ship, ship_around};
-use crate::support::{Act, Shop, done, hold, key, ms, no_violation};
+use crate::support::{Action, Shop, WorkerTask, assert_exclusive, hold, key, ms, until_done};
 
 #[tokio::test]
 async fn a_body_never_runs_while_a_guard_holds_its_lock() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let mut guard = hold(fixture.another_manager(), 7).await;
-        shop.closed(7, true);
+        shop.mark_held(7, true);
         let mut tickets = Vec::new();
         for number in 0..25 {
-            tickets.push(shop.store(7, &format!("call {number}"), Act::Linger { ms: 1 }).await);
+            tickets.push(shop.enqueue(7, &format!("job {number}"), Action::Sleep { ms: 1 }).await);
         }
         let one = shop.work(fixture.manager());
         let two = shop.work(fixture.another_manager());
         // The guard is in the race with the calls for each of them.
         for _ in 0..15 {
             tokio::time::sleep(ms(3)).await;
-            shop.closed(7, false);
+            shop.mark_held(7, false);
             guard.release().await.unwrap();
             yield_now().await;
             guard = hold(fixture.another_manager(), 7).await;
-            shop.closed(7, true);
+            shop.mark_held(7, true);
         }
-        shop.closed(7, false);
+        shop.mark_held(7, false);
         guard.release().await.unwrap();
         for ticket in tickets {
-            done(fixture.manager(), ticket).await;
+            until_done(fixture.manager(), ticket).await;
         }
-        no_violation(&shop);
+        assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
     })
@@ -41,19 +41,19 @@ async fn a_body_never_runs_while_a_guard_holds_its_lock() {
 
 #[tokio::test]
 async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let one = shop.work(fixture.manager());
         let two = shop.work(fixture.another_manager());
         let mut callers = Vec::new();
         for caller in 0..6 {
             let locks = [fixture.manager(), fixture.another_manager()][caller % 2];
-            let shop = shop.at(locks);
+            let shop = shop.with_manager(locks);
             callers.push(spawn(async move {
                 let mut tickets = Vec::new();
                 for number in 0..8 {
                     let name = format!("{caller}: {number}");
-                    let outcome = ship(&shop, 7, name, Act::Linger { ms: 1 }).await.unwrap();
+                    let outcome = ship(&shop, 7, name, Action::Sleep { ms: 1 }).await.unwrap();
                     tickets.extend(outcome.ticket());
                 }
                 tickets
@@ -63,15 +63,15 @@ async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
         for caller in callers {
             for ticket in caller.await.unwrap() {
                 stored += 1;
-                done(fixture.manager(), ticket).await;
+                until_done(fixture.manager(), ticket).await;
             }
         }
         assert!(stored > 0, "no call met a taken lock, so this showed nothing");
-        let mut ended = shop.ended();
+        let mut ended = shop.finished();
         ended.sort();
         ended.dedup();
-        assert_eq!((ended.len(), shop.begun().len()), (48, 48), "each ran once");
-        no_violation(&shop);
+        assert_eq!((ended.len(), shop.started().len()), (48, 48), "each ran once");
+        assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
     })
@@ -80,39 +80,39 @@ async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
 
 #[tokio::test]
 async fn the_lock_is_held_while_a_stored_body_runs_by_the_workers_manager_and_free_afterwards() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (caller, worker) = (fixture.manager(), fixture.another_manager());
-        let shop = Shop::on(caller);
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
-        let working = shop.work(worker);
-        shop.until_inside(1).await;
+        let shop = Shop::new(caller);
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
+        let worker = shop.work(worker);
+        shop.until_running(1).await;
         let holder = caller.inspect(key(7)).await.unwrap().unwrap();
         assert_eq!(holder.owner(), "two");
         assert!(caller.lock(key(7)).try_acquire().await.unwrap().is_none());
-        shop.open(1);
-        done(caller, ticket).await;
+        shop.open_gate(1);
+        until_done(caller, ticket).await;
         let guard = caller.lock(key(7)).wait(ms(5_000)).acquire().await.unwrap();
         guard.release().await.unwrap();
-        working.stop().await;
+        worker.stop().await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_state_has() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         // The state leads to another namespace.
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
-        let worker = fixture.another_manager().worker().state(shop.at(&elsewhere));
-        let worker = crate::support::Working::start(worker);
-        shop.until_inside(1).await;
+        let worker = fixture.another_manager().worker().state(shop.with_manager(&elsewhere));
+        let worker = WorkerTask::start(worker);
+        shop.until_running(1).await;
         let holder = fixture.manager().inspect(key(7)).await.unwrap().unwrap();
         assert_eq!(holder.owner(), "two");
         assert!(elsewhere.inspect(key(7)).await.unwrap().is_none());
-        shop.open(1);
-        done(fixture.manager(), ticket).await;
+        shop.open_gate(1);
+        until_done(fixture.manager(), ticket).await;
         worker.stop().await;
     })
     .await;
@@ -120,14 +120,14 @@ async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_s
 
 #[tokio::test]
 async fn a_reentrant_function_that_runs_later_may_call_another_one_for_its_key() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
         let ticket = ship_around(&shop, 7).await.unwrap().ticket().unwrap();
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
-        done(fixture.manager(), ticket).await;
-        assert_eq!(shop.ended(), ["inside"]);
+        until_done(fixture.manager(), ticket).await;
+        assert_eq!(shop.finished(), ["inside"]);
         worker.stop().await;
     })
     .await;

@@ -6,16 +6,16 @@ use std::time::Instant;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{JobOutcome, Ticket};
-use lock_tests::{Proxy, RedisServer, eventually_blocking};
+use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually_blocking};
 
-use crate::child::{Child, give_back, jobs, record, stored, take, written};
-use crate::support::{LATE, SOON};
+use crate::child::{Child, enqueue_in_child, foreign_acquire, foreign_release, job_count, record, times_recorded};
+use crate::support::BELOW_POLL_INTERVAL;
 
 /// How many lives are lived side by side.
-const LIVES: usize = 6;
+const CONCURRENT_RUNS: usize = 6;
 
 /// How the call ended, as anybody can ask.
-fn end(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
+fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -24,7 +24,7 @@ fn end(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
         let builder = LockManager::builder().url(server.url()).namespace(namespace);
         let locks = builder.connect().await.unwrap();
         let queue = locks.queue();
-        let end = tokio::time::timeout(LATE, queue.wait(ticket)).await;
+        let end = tokio::time::timeout(TIMEOUT, queue.wait(ticket)).await;
         end.unwrap_or_else(|_| panic!("{namespace}: the call does not end"))
             .unwrap()
     })
@@ -38,8 +38,8 @@ fn moments(requests: usize) -> Vec<(usize, bool)> {
 }
 
 /// Does this for each moment, several at a time.
-fn side_by_side<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
-    for some in all.chunks(LIVES) {
+fn in_parallel<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
+    for some in all.chunks(CONCURRENT_RUNS) {
         thread::scope(|scope| {
             for one in some {
                 scope.spawn(|| each(one));
@@ -62,36 +62,42 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
     // One that nobody disturbs, for the number of its requests.
     let requests = {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
-        let ticket = stored(&server, namespace, 1, &["call"])[0];
+        let ticket = enqueue_in_child(&server, namespace, 1, &["job"])[0];
         let worker = Child::work(&proxy.url(), &server, namespace);
-        assert_eq!(end(&server, namespace, ticket), JobOutcome::Done);
-        assert_eq!(record(&server, namespace), ["begins call", "ends call"]);
+        assert_eq!(until_ended(&server, namespace, ticket), JobOutcome::Done);
+        assert_eq!(record(&server, namespace), ["begins job", "ends job"]);
         worker.finish();
         proxy.requests_with(namespace)
     };
     assert!((3..40).contains(&requests), "{requests} requests in the life of a call");
-    side_by_side(&moments(requests), |moment| {
+    in_parallel(&moments(requests), |moment| {
         let namespace = format!("killed-{}-{}:", moment.0, moment.1);
-        let ticket = stored(&server, &namespace, 1, &["call"])[0];
+        let ticket = enqueue_in_child(&server, &namespace, 1, &["job"])[0];
         let proxy = Proxy::to(&server);
         aim(&proxy, &namespace, *moment);
         let mut victim = Child::work(&proxy.url(), &server, &namespace);
-        eventually_blocking("the victim is where it is to be killed, or has done it", LATE, || {
-            proxy.is_frozen() || jobs(&server, &namespace) == 0
-        });
+        eventually_blocking(
+            "the victim is where it is to be killed, or has done it",
+            TIMEOUT,
+            || proxy.is_frozen() || job_count(&server, &namespace) == 0,
+        );
         victim.kill();
         let survivor = Child::work(&server.url(), &server, &namespace);
-        assert_eq!(end(&server, &namespace, ticket), JobOutcome::Done, "{namespace}");
+        assert_eq!(
+            until_ended(&server, &namespace, ticket),
+            JobOutcome::Done,
+            "{namespace}"
+        );
         survivor.finish();
-        let (begun, ended) = (
-            written(&server, &namespace, "begins call"),
-            written(&server, &namespace, "ends call"),
+        let (started, ended) = (
+            times_recorded(&server, &namespace, "begins job"),
+            times_recorded(&server, &namespace, "ends job"),
         );
         assert!(
-            (1..=2).contains(&begun) && (1..=begun).contains(&ended),
-            "{namespace}: {begun}, {ended}"
+            (1..=2).contains(&started) && (1..=started).contains(&ended),
+            "{namespace}: {started}, {ended}"
         );
-        assert_eq!(jobs(&server, &namespace), 0, "{namespace}");
+        assert_eq!(job_count(&server, &namespace), 0, "{namespace}");
     });
 }
 
@@ -100,39 +106,41 @@ fn a_caller_that_is_killed_at_any_request_has_stored_its_call_once_or_not_at_all
     let server = RedisServer::start();
     let requests = {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
-        take(&server, namespace, 1);
-        let mut caller = Child::store(&proxy.url(), &server, namespace, 1, &["call"]);
+        foreign_acquire(&server, namespace, 1);
+        let mut caller = Child::enqueue(&proxy.url(), &server, namespace, 1, &["job"]);
         assert!(caller.line().starts_with("stored "));
         caller.finish();
         proxy.requests_with(namespace)
     };
     assert!((2..20).contains(&requests), "{requests} requests");
-    side_by_side(&moments(requests), |moment| {
+    in_parallel(&moments(requests), |moment| {
         let namespace = format!("caller-{}-{}:", moment.0, moment.1);
         let proxy = Proxy::to(&server);
-        take(&server, &namespace, 1);
+        foreign_acquire(&server, &namespace, 1);
         aim(&proxy, &namespace, *moment);
-        let mut victim = Child::store(&proxy.url(), &server, &namespace, 1, &["call"]);
-        eventually_blocking("the victim is where it is to be killed, or has ended", LATE, || {
+        let mut victim = Child::enqueue(&proxy.url(), &server, &namespace, 1, &["job"]);
+        eventually_blocking("the victim is where it is to be killed, or has ended", TIMEOUT, || {
             proxy.is_frozen() || victim.has_ended()
         });
         victim.kill();
-        give_back(&server, &namespace, 1);
-        let calls = jobs(&server, &namespace);
-        assert!(calls <= 1, "{namespace}: {calls} calls");
+        foreign_release(&server, &namespace, 1);
+        let jobs = job_count(&server, &namespace);
+        assert!(jobs <= 1, "{namespace}: {jobs} jobs");
         let survivor = Child::work(&server.url(), &server, &namespace);
-        eventually_blocking("what is stored has run", LATE, || jobs(&server, &namespace) == 0);
-        assert_eq!(written(&server, &namespace, "ends call"), calls, "{namespace}");
+        eventually_blocking("what is stored has run", TIMEOUT, || {
+            job_count(&server, &namespace) == 0
+        });
+        assert_eq!(times_recorded(&server, &namespace, "ends job"), jobs, "{namespace}");
         survivor.finish();
     });
 }
 
 /// A worker behind a proxy with a body that has begun, and waits.
-fn in_the_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) {
-    let ticket = stored(server, namespace, 1, &["call"])[0];
+fn worker_in_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) {
+    let ticket = enqueue_in_child(server, namespace, 1, &["job"])[0];
     let proxy = Proxy::to(server);
-    let mut victim = Child::work_that_waits(&proxy.url(), server, namespace);
-    assert_eq!(victim.line(), "begins call");
+    let mut victim = Child::work_gated(&proxy.url(), server, namespace);
+    assert_eq!(victim.line(), "begins job");
     (ticket, proxy, victim)
 }
 
@@ -147,35 +155,35 @@ fn lease_expires_at(server: &RedisServer, namespace: &str) -> f64 {
 #[test]
 fn a_call_whose_worker_was_killed_in_its_body_runs_again_when_its_claim_and_its_lock_are_over() {
     let server = RedisServer::start();
-    let (ticket, _proxy, mut victim) = in_the_body(&server, "body:");
+    let (ticket, _proxy, mut victim) = worker_in_body(&server, "body:");
     let survivor = Child::work(&server.url(), &server, "body:");
     // While the first keeps its claim, for several leases, nobody else runs it.
     let first = lease_expires_at(&server, "body:");
-    eventually_blocking("the claim is kept again and again", LATE, || {
+    eventually_blocking("the claim is kept again and again", TIMEOUT, || {
         lease_expires_at(&server, "body:") > first + 1_500.0
     });
-    assert_eq!(record(&server, "body:"), ["begins call"]);
+    assert_eq!(record(&server, "body:"), ["begins job"]);
     victim.kill();
     let killed = Instant::now();
-    assert_eq!(end(&server, "body:", ticket), JobOutcome::Done);
-    assert!(killed.elapsed() < SOON, "it took {:?}", killed.elapsed());
-    assert_eq!(record(&server, "body:"), ["begins call", "begins call", "ends call"]);
+    assert_eq!(until_ended(&server, "body:", ticket), JobOutcome::Done);
+    assert!(killed.elapsed() < BELOW_POLL_INTERVAL, "it took {:?}", killed.elapsed());
+    assert_eq!(record(&server, "body:"), ["begins job", "begins job", "ends job"]);
     survivor.finish();
 }
 
 #[test]
 fn a_call_whose_worker_was_killed_between_its_body_and_the_acknowledgement_runs_again() {
     let server = RedisServer::start();
-    let (ticket, proxy, mut victim) = in_the_body(&server, "after:");
+    let (ticket, proxy, mut victim) = worker_in_body(&server, "after:");
     proxy.freeze();
-    victim.let_go();
-    assert_eq!(victim.line(), "ends call");
+    victim.open_gate();
+    assert_eq!(victim.line(), "ends job");
     victim.kill();
     let survivor = Child::work(&server.url(), &server, "after:");
-    assert_eq!(end(&server, "after:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&server, "after:", ticket), JobOutcome::Done);
     assert_eq!(
         record(&server, "after:"),
-        ["begins call", "ends call", "begins call", "ends call"]
+        ["begins job", "ends job", "begins job", "ends job"]
     );
     survivor.finish();
 }
@@ -183,16 +191,16 @@ fn a_call_whose_worker_was_killed_between_its_body_and_the_acknowledgement_runs_
 #[test]
 fn a_call_whose_worker_was_killed_after_the_acknowledgement_runs_once() {
     let server = RedisServer::start();
-    let (ticket, _proxy, mut victim) = in_the_body(&server, "acknowledged:");
-    victim.let_go();
-    assert_eq!(end(&server, "acknowledged:", ticket), JobOutcome::Done);
+    let (ticket, _proxy, mut victim) = worker_in_body(&server, "acknowledged:");
+    victim.open_gate();
+    assert_eq!(until_ended(&server, "acknowledged:", ticket), JobOutcome::Done);
     victim.kill();
     let survivor = Child::work(&server.url(), &server, "acknowledged:");
-    let next = stored(&server, "acknowledged:", 1, &["next"])[0];
-    assert_eq!(end(&server, "acknowledged:", next), JobOutcome::Done);
+    let next = enqueue_in_child(&server, "acknowledged:", 1, &["next"])[0];
+    assert_eq!(until_ended(&server, "acknowledged:", next), JobOutcome::Done);
     assert_eq!(
         record(&server, "acknowledged:"),
-        ["begins call", "ends call", "begins next", "ends next"]
+        ["begins job", "ends job", "begins next", "ends next"]
     );
     survivor.finish();
 }
@@ -201,29 +209,32 @@ fn a_call_whose_worker_was_killed_after_the_acknowledgement_runs_once() {
 fn the_calls_of_a_key_keep_their_order_when_their_worker_is_killed() {
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
     let server = RedisServer::start();
-    let tickets = stored(&server, "order:", 1, &NAMES);
+    let tickets = enqueue_in_child(&server, "order:", 1, &NAMES);
     for round in 0..4 {
-        let mut victim = Child::work_that_waits(&server.url(), &server, "order:");
+        let mut victim = Child::work_gated(&server.url(), &server, "order:");
         for _ in 0..=round % 2 {
             assert!(victim.line().starts_with("begins "));
-            victim.let_go();
+            victim.open_gate();
             assert!(victim.line().starts_with("ends "));
         }
         // The next one is about to begin, or has begun.
         victim.kill();
     }
     let survivor = Child::work(&server.url(), &server, "order:");
-    assert_eq!(end(&server, "order:", *tickets.last().unwrap()), JobOutcome::Done);
+    assert_eq!(
+        until_ended(&server, "order:", *tickets.last().unwrap()),
+        JobOutcome::Done
+    );
     survivor.finish();
     let record = record(&server, "order:");
-    let begun: Vec<_> = record.iter().filter_map(|line| line.strip_prefix("begins ")).collect();
-    assert!(begun.is_sorted(), "{begun:?}");
+    let started: Vec<_> = record.iter().filter_map(|line| line.strip_prefix("begins ")).collect();
+    assert!(started.is_sorted(), "{started:?}");
     for name in NAMES {
         assert!(record.contains(&format!("ends {name}")), "{name} was lost: {record:?}");
     }
     assert!(
-        begun.len() <= NAMES.len() + 4,
-        "more ran twice than were killed: {begun:?}"
+        started.len() <= NAMES.len() + 4,
+        "more ran twice than were killed: {started:?}"
     );
 }
 
@@ -232,20 +243,20 @@ fn two_live_workers_take_over_from_a_killed_one_and_run_each_call_once_more_at_m
     let server = RedisServer::start();
     let mut tickets = Vec::new();
     for order in 1..=6 {
-        tickets.extend(stored(&server, "three:", order, &[&format!("call {order}")]));
+        tickets.extend(enqueue_in_child(&server, "three:", order, &[&format!("job {order}")]));
     }
-    let mut victim = Child::work_that_waits(&server.url(), &server, "three:");
+    let mut victim = Child::work_gated(&server.url(), &server, "three:");
     for _ in 1..=6 {
         assert!(victim.line().starts_with("begins "));
     }
     let survivors = [(); 2].map(|()| Child::work(&server.url(), &server, "three:"));
     victim.kill();
     for ticket in tickets {
-        assert_eq!(end(&server, "three:", ticket), JobOutcome::Done);
+        assert_eq!(until_ended(&server, "three:", ticket), JobOutcome::Done);
     }
     for order in 1..=6 {
-        assert_eq!(written(&server, "three:", &format!("begins call {order}")), 2);
-        assert_eq!(written(&server, "three:", &format!("ends call {order}")), 1);
+        assert_eq!(times_recorded(&server, "three:", &format!("begins job {order}")), 2);
+        assert_eq!(times_recorded(&server, "three:", &format!("ends job {order}")), 1);
     }
     survivors.into_iter().for_each(Child::finish);
 }

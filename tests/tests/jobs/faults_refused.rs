@@ -2,27 +2,34 @@
 //! settled.
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::JobOutcome;
+use lock_runtime::jobs::{FailureReason, JobOutcome};
 use lock_tests::server::unused_port;
-use lock_tests::{Fixture, RedisServer, Stopwatch, eventually};
+use lock_tests::{Fixture, RedisServer, Stopwatch, TIMEOUT, eventually};
 
 use crate::functions::ship;
-use crate::support::{ANSWER, Act, LATE, SOON, Shop, ShopError, Working, counts, dead, done, end, hold, ms, waiting};
+use crate::support::{
+    Action, Shop, ShopError, UNAVAILABLE_WITHIN, WorkerTask, counts, hold, ms, until_dead, until_done, until_ended,
+    until_postponed, waiting,
+};
 
-fn out_of_memory(server: &RedisServer) {
+fn exhaust_memory(server: &RedisServer) {
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
     assert!(server.try_cli(&["SET", "a", "b"]).unwrap_err().contains("OOM"));
 }
 
-fn memory_again(server: &RedisServer) {
+fn restore_memory(server: &RedisServer) {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
 }
 
 /// A call is unavailable within 5 s, and its body does not run.
 async fn unavailable(shop: &Shop, order: u64) {
-    let begun = Stopwatch::start();
-    let error = ship(shop, order, "refused".into(), Act::Note).await.unwrap_err();
-    assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
+    let started = Stopwatch::start();
+    let error = ship(shop, order, "refused".into(), Action::Succeed).await.unwrap_err();
+    assert!(
+        started.elapsed() <= UNAVAILABLE_WITHIN,
+        "it took {:?}",
+        started.elapsed()
+    );
     assert!(
         matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
         "{error:?}"
@@ -33,20 +40,20 @@ async fn unavailable(shop: &Shop, order: u64) {
 #[tokio::test]
 async fn storing_is_unavailable_when_the_server_is_out_of_memory_and_nothing_is_stored() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
-    out_of_memory(server);
+    exhaust_memory(server);
     unavailable(&shop, 7).await;
-    memory_again(server);
+    restore_memory(server);
     assert_eq!(counts(fixture.manager()).await, [0; 4]);
-    shop.store(7, "stored", Act::Note).await;
+    shop.enqueue(7, "stored", Action::Succeed).await;
     assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
 }
 
 #[tokio::test]
 async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
     // The lock may be asked for; what may not be written are the keys of the queue.
     let rules = [
@@ -61,11 +68,15 @@ async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
     command.extend(rules);
     server.cli(&command);
     let locks = fixture.builder().connect().await.unwrap();
-    let begun = Stopwatch::start();
-    let error = ship(&shop.at(&locks), 7, "refused".into(), Act::Note)
+    let started = Stopwatch::start();
+    let error = ship(&shop.with_manager(&locks), 7, "refused".into(), Action::Succeed)
         .await
         .unwrap_err();
-    assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
+    assert!(
+        started.elapsed() <= UNAVAILABLE_WITHIN,
+        "it took {:?}",
+        started.elapsed()
+    );
     assert!(
         matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
         "{error:?}"
@@ -75,45 +86,45 @@ async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
 #[tokio::test]
 async fn a_call_that_runs_can_be_settled_when_the_server_is_out_of_memory() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
-    let ticket = shop.store_stubborn_free(7, "call", Act::Gate).await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let ticket = shop.enqueue_retrying_free(7, "job", Action::Gate).await;
     let worker = shop.work(fixture.manager());
-    shop.until_inside(1).await;
-    out_of_memory(server);
-    shop.open(1);
-    eventually("the call is settled", SOON, async || {
+    shop.until_running(1).await;
+    exhaust_memory(server);
+    shop.open_gate(1);
+    eventually("the call is settled", TIMEOUT, async || {
         counts(fixture.another_manager()).await == [0; 4]
     })
     .await;
-    assert_eq!(end(fixture.another_manager(), ticket).await, JobOutcome::Done);
-    assert_eq!(shop.runs("call"), 1);
-    memory_again(server);
+    assert_eq!(until_ended(fixture.another_manager(), ticket).await, JobOutcome::Done);
+    assert_eq!(shop.runs("job"), 1);
+    restore_memory(server);
     worker.stop().await;
 }
 
 #[tokio::test]
 async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
-    let ticket = shop.store_stubborn_free(7, "slow", Act::Gate).await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let ticket = shop.enqueue_retrying_free(7, "slow", Action::Gate).await;
     // It is kept also on a machine that is paused for a second.
     let lease = ms(1_500);
-    let one = Working::start(shop.worker(fixture.manager()).job_ttl(lease));
-    shop.until_inside(1).await;
-    out_of_memory(server);
-    let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(lease));
+    let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
+    shop.until_running(1).await;
+    exhaust_memory(server);
+    let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(lease));
     let claimed = async || {
-        let call = fixture.manager().queue().get(ticket).await.unwrap().unwrap();
-        assert_eq!((call.worker(), call.attempts_made()), (Some("one"), 0));
-        call.lease_expires_at().unwrap()
+        let job = fixture.manager().queue().get(ticket).await.unwrap().unwrap();
+        assert_eq!((job.worker(), job.attempts_made()), (Some("one"), 0));
+        job.lease_expires_at().unwrap()
     };
     // Kept for longer than one lease.
     let end = claimed().await + 2 * lease;
-    eventually("it is kept", SOON, async || claimed().await > end).await;
-    shop.open(1);
-    done(fixture.manager(), ticket).await;
+    eventually("it is kept", TIMEOUT, async || claimed().await > end).await;
+    shop.open_gate(1);
+    until_done(fixture.manager(), ticket).await;
     assert_eq!(shop.runs("slow"), 1);
-    memory_again(server);
+    restore_memory(server);
     one.stop().await;
     two.stop().await;
 }
@@ -121,22 +132,22 @@ async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
 #[tokio::test]
 async fn waiting_calls_run_when_the_server_has_memory_again() {
     let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
-    let good = shop.store_stubborn_free(7, "good", Act::Note).await;
-    let bad = shop.store_free(8, "bad", Act::Fail("no stock".into())).await;
-    out_of_memory(server);
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let good = shop.enqueue_retrying_free(7, "good", Action::Succeed).await;
+    let bad = shop.enqueue_free(8, "bad", Action::Fail("no stock".into())).await;
+    exhaust_memory(server);
     let worker = shop.work(fixture.manager());
     unavailable(&shop, 9).await;
-    crate::support::until_postponed(fixture.manager(), bad).await;
-    assert_eq!(shop.begun(), [""; 0]);
-    memory_again(server);
+    until_postponed(fixture.manager(), bad).await;
+    assert_eq!(shop.started(), [""; 0]);
+    restore_memory(server);
     let ended = async || waiting(fixture.another_manager()).await == 0;
-    eventually("both have ended", LATE, ended).await;
-    done(fixture.manager(), good).await;
+    eventually("both have ended", TIMEOUT, ended).await;
+    until_done(fixture.manager(), good).await;
     // The outage has not used its only attempt.
     assert_eq!(
-        dead(fixture.manager(), bad).await.cause(),
-        Some(lock_runtime::jobs::FailureReason::Failed)
+        until_dead(fixture.manager(), bad).await.cause(),
+        Some(FailureReason::Failed)
     );
     worker.stop().await;
 }
@@ -145,18 +156,18 @@ async fn waiting_calls_run_when_the_server_has_memory_again() {
 async fn a_server_that_is_a_replica_now_is_unavailable_and_runs_the_calls_when_it_is_none() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
-    let ticket = shop.store_stubborn_free(7, "call", Act::Note).await;
+    let shop = Shop::new(&locks);
+    let ticket = shop.enqueue_retrying_free(7, "job", Action::Succeed).await;
     server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
     let worker = shop.work(&locks);
     unavailable(&shop, 9).await;
-    assert_eq!(shop.begun(), [""; 0]);
+    assert_eq!(shop.started(), [""; 0]);
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     let queue = locks.queue();
-    eventually("the call has run", LATE, async || {
-        queue.get(ticket).await.is_ok_and(|call| call.is_none())
+    eventually("the call has run", TIMEOUT, async || {
+        queue.get(ticket).await.is_ok_and(|job| job.is_none())
     })
     .await;
-    done(&locks, ticket).await;
+    until_done(&locks, ticket).await;
     worker.stop().await;
 }

@@ -2,9 +2,9 @@
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, Ticket};
-use lock_tests::{RedisServer, eventually};
+use lock_tests::{RedisServer, TIMEOUT, eventually};
 
-use crate::support::{Act, LATE, Shop, counts, dead, done, hold, key, no_violation};
+use crate::support::{Action, Shop, assert_exclusive, counts, hold, key, until_dead, until_done, until_ended};
 
 /// A server that loses nothing that it has answered.
 fn durable() -> RedisServer {
@@ -14,10 +14,10 @@ fn durable() -> RedisServer {
 }
 
 /// The call is done some time; meanwhile the server may be unavailable.
-async fn done_some_time(locks: &LockManager, ticket: Ticket) {
+async fn until_done_despite_outage(locks: &LockManager, ticket: Ticket) {
     let queue = locks.queue();
     let what = format!("the call {ticket} is done");
-    eventually(&what, LATE, async || {
+    eventually(&what, TIMEOUT, async || {
         queue.wait(ticket).await.is_ok_and(|end| end == JobOutcome::Done)
     })
     .await;
@@ -26,40 +26,43 @@ async fn done_some_time(locks: &LockManager, ticket: Ticket) {
 /// Waits until the manager has its connection back.
 async fn connected(locks: &LockManager) {
     let queue = locks.queue();
-    eventually("the server is back", LATE, async || queue.counts().await.is_ok()).await;
+    eventually("the server is back", TIMEOUT, async || queue.counts().await.is_ok()).await;
 }
 
 #[tokio::test]
 async fn nothing_stored_is_lost_by_a_restart_with_an_append_only_file() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
-    let bad = shop.store_free(9, "bad", Act::Fail("no stock".into())).await;
-    dead(&locks, bad).await;
+    let bad = shop.enqueue_free(9, "bad", Action::Fail("no stock".into())).await;
+    until_dead(&locks, bad).await;
     worker.stop().await;
     let mut tickets = Vec::new();
     for order in 0..4 {
         let guard = hold(&locks, order).await;
         for number in 0..8 {
-            tickets.push(shop.store(order, &format!("{order}: {number}"), Act::Note).await);
+            tickets.push(
+                shop.enqueue(order, &format!("{order}: {number}"), Action::Succeed)
+                    .await,
+            );
         }
         guard.release().await.unwrap();
     }
-    let before = stored(&locks, &tickets).await;
+    let before = job_contents(&locks, &tickets).await;
     server.restart();
     connected(&locks).await;
     let [due, delayed, running, dead] = counts(&locks).await;
     assert_eq!((due + delayed, running, dead), (32, 0, 1));
-    assert_eq!(stored(&locks, &tickets).await, before);
+    assert_eq!(job_contents(&locks, &tickets).await, before);
     let letter = locks.queue().get(bad).await.unwrap().unwrap();
     assert_eq!(letter.cause(), Some(FailureReason::Failed));
     let worker = shop.work(&locks);
     for ticket in tickets {
-        done(&locks, ticket).await;
+        until_done(&locks, ticket).await;
     }
     for order in 0..4 {
-        let mut ended = shop.ended();
+        let mut ended = shop.finished();
         ended.retain(|name| name.starts_with(&format!("{order}: ")));
         let expected: Vec<_> = (0..8).map(|number| format!("{order}: {number}")).collect();
         assert_eq!(ended, expected);
@@ -68,47 +71,47 @@ async fn nothing_stored_is_lost_by_a_restart_with_an_append_only_file() {
 }
 
 /// What is stored of these calls, but for whether their time has come.
-async fn stored(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, String, std::time::SystemTime)> {
-    let mut calls = Vec::new();
+async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, String, std::time::SystemTime)> {
+    let mut jobs = Vec::new();
     for ticket in tickets {
-        let call = locks.queue().get(*ticket).await.unwrap().unwrap();
-        calls.push((call.key().to_string(), call.arguments().to_owned(), call.stored_at()));
+        let job = locks.queue().get(*ticket).await.unwrap().unwrap();
+        jobs.push((job.key().to_string(), job.arguments().to_owned(), job.stored_at()));
     }
-    calls
+    jobs
 }
 
 #[tokio::test]
 async fn calls_go_on_in_their_order_when_the_server_restarts_under_a_worker() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let mut tickets = Vec::new();
     for order in 0..3 {
         let guard = hold(&locks, order).await;
         for number in 0..10 {
             let name = format!("{order}: {number}");
-            tickets.push(shop.store_stubborn(order, &name, Act::Linger { ms: 15 }).await);
+            tickets.push(shop.enqueue_retrying(order, &name, Action::Sleep { ms: 15 }).await);
         }
         guard.release().await.unwrap();
     }
     let worker = shop.work(&locks);
-    for begun in [4, 14] {
-        let what = format!("{begun} calls have begun");
-        eventually(&what, LATE, async || shop.begun().len() >= begun).await;
+    for started in [4, 14] {
+        let what = format!("{started} calls have begun");
+        eventually(&what, TIMEOUT, async || shop.started().len() >= started).await;
         server.restart();
     }
     for ticket in tickets {
-        done_some_time(&locks, ticket).await;
+        until_done_despite_outage(&locks, ticket).await;
     }
     for order in 0..3 {
         let prefix = format!("{order}: ");
-        let mut begun = shop.begun();
-        begun.retain(|name| name.starts_with(&prefix));
-        assert!(begun.is_sorted(), "{begun:?}");
-        begun.dedup();
-        assert_eq!(begun.len(), 10, "{begun:?}");
+        let mut started = shop.started();
+        started.retain(|name| name.starts_with(&prefix));
+        assert!(started.is_sorted(), "{started:?}");
+        started.dedup();
+        assert_eq!(started.len(), 10, "{started:?}");
     }
-    no_violation(&shop);
+    assert_exclusive(&shop);
     connected(&locks).await;
     assert_eq!(counts(&locks).await, [0; 4]);
     worker.stop().await;
@@ -118,14 +121,14 @@ async fn calls_go_on_in_their_order_when_the_server_restarts_under_a_worker() {
 async fn a_call_that_ran_through_a_restart_is_settled_and_runs_once() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
-    let ticket = shop.store_stubborn_free(7, "call", Act::Gate).await;
+    let shop = Shop::new(&locks);
+    let ticket = shop.enqueue_retrying_free(7, "job", Action::Gate).await;
     let worker = shop.work(&locks);
-    shop.until_inside(1).await;
+    shop.until_running(1).await;
     server.restart();
-    shop.open(1);
-    done_some_time(&locks, ticket).await;
-    assert_eq!(shop.runs("call"), 1);
+    shop.open_gate(1);
+    until_done_despite_outage(&locks, ticket).await;
+    assert_eq!(shop.runs("job"), 1);
     worker.stop().await;
 }
 
@@ -133,16 +136,16 @@ async fn a_call_that_ran_through_a_restart_is_settled_and_runs_once() {
 async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everything() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
     let _held = hold(&locks, 1).await;
-    let lost = shop.store(1, "lost", Act::Note).await;
+    let lost = shop.enqueue(1, "lost", Action::Succeed).await;
     server.restart();
     connected(&locks).await;
     assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
-    let ticket = shop.store_stubborn_free(7, "comes", Act::Note).await;
-    done_some_time(&locks, ticket).await;
-    assert_eq!(shop.begun(), ["comes"]);
+    let ticket = shop.enqueue_retrying_free(7, "comes", Action::Succeed).await;
+    until_done_despite_outage(&locks, ticket).await;
+    assert_eq!(shop.started(), ["comes"]);
     worker.stop().await;
 }
 
@@ -150,14 +153,14 @@ async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everythi
 async fn scripts_that_the_server_forgot_are_sent_again() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
     for round in 0..4 {
         server.cli(&["SCRIPT", "FLUSH"]);
-        let act = [Act::Note, Act::Fail("no stock".into())][round % 2].clone();
-        let ticket = shop.store_free(7, "call", act).await;
+        let action = [Action::Succeed, Action::Fail("no stock".into())][round % 2].clone();
+        let ticket = shop.enqueue_free(7, "job", action).await;
         server.cli(&["SCRIPT", "FLUSH"]);
-        crate::support::end(&locks, ticket).await;
+        until_ended(&locks, ticket).await;
     }
     assert_eq!(counts(&locks).await, [0, 0, 0, 2]);
     assert!(locks.inspect(key(7)).await.unwrap().is_none());

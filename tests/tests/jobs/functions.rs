@@ -6,46 +6,51 @@ use lock_runtime::jobs::{Outcome, Queued, Ticket};
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::support::{Act, Shop, ShopError};
+use crate::support::{Action, Shop, ShopError};
 
 /// The delay is so long that only a wake-up can be the reason of running soon.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
-pub(crate) async fn ship(#[state] shop: &Shop, order: u64, name: String, act: Act) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+pub(crate) async fn ship(
+    #[state] shop: &Shop,
+    order: u64,
+    name: String,
+    action: Action,
+) -> Result<Outcome<u64>, ShopError> {
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// The same, for bodies that fail: it is tried once.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
-pub(crate) async fn ship_once(
+pub(crate) async fn ship_one_attempt(
     #[state] shop: &Shop,
     order: u64,
     name: String,
-    act: Act,
+    action: Action,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// The same lock, with a delay that a test can wait for, and few attempts.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "200ms", attempts = 3, manager = shop)]
-pub(crate) async fn ship_soon(
+pub(crate) async fn ship_short_delay(
     #[state] shop: &Shop,
     order: u64,
     name: String,
-    act: Act,
+    action: Action,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// The same lock, for a backend that is unavailable for a while: there is always another attempt
 /// soon.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "100ms", attempts = 1000, manager = shop)]
-pub(crate) async fn ship_stubbornly(
+pub(crate) async fn ship_many_attempts(
     #[state] shop: &Shop,
     order: u64,
     name: String,
-    act: Act,
+    action: Action,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// What a worker is lent that knows [`bill`] and no other function: one of another version of the
@@ -61,37 +66,41 @@ impl AsRef<LockManager> for Ledger {
 
 #[distributed_lock(key = "bill:<order>", on_conflict = "queue", delay = "1h", manager = ledger)]
 pub(crate) async fn bill(#[state] ledger: &Ledger, order: u64) -> Result<Outcome<u64>, ShopError> {
-    ledger.0.perform(order, "bill", &Act::Note).await.map(Outcome::Done)
+    ledger
+        .0
+        .perform(order, "bill", &Action::Succeed)
+        .await
+        .map(Outcome::Done)
 }
 
 /// The options that nobody set.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
 pub(crate) async fn ship_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
-    shop.perform(order, "by default", &Act::Note).await.map(drop)
+    shop.perform(order, "by default", &Action::Succeed).await.map(drop)
 }
 
 /// Fails as often as the default allows.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
 pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
-    let act = Act::Fail("no stock".into());
-    shop.perform(order, "by default", &act).await.map(drop)
+    let action = Action::Fail("no stock".into());
+    shop.perform(order, "by default", &action).await.map(drop)
 }
 
 /// One attempt, which is due while the lock is still held.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
-pub(crate) async fn ship_once_soon(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, "once", &Act::Note).await.map(Outcome::Done)
+pub(crate) async fn ship_one_early_attempt(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
+    shop.perform(order, "once", &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// For virtual time: the pauses between its attempts grow.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1s", attempts = 7, manager = shop)]
-pub(crate) async fn ship_patiently(
+pub(crate) async fn ship_seven_attempts(
     #[state] shop: &Shop,
     order: u64,
     name: String,
-    act: Act,
+    action: Action,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// Needs a second lock, which its caller does not wait for.
@@ -103,7 +112,7 @@ pub(crate) async fn ship_from_stock(#[state] shop: &Shop, order: u64) -> Result<
         .wait(Duration::from_millis(10))
         .acquire()
         .await?;
-    let shipped = shop.perform(order, "from stock", &Act::Note).await;
+    let shipped = shop.perform(order, "from stock", &Action::Succeed).await;
     stock.release().await?;
     shipped.map(Outcome::Done)
 }
@@ -123,13 +132,13 @@ impl Queued for Receipt {
 
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Result<Receipt, LockError> {
-    let _ = shop.perform(order, "with receipt", &Act::Note).await;
+    let _ = shop.perform(order, "with receipt", &Action::Succeed).await;
     Ok(Receipt::Shipped)
 }
 
 /// Its lease is lost after a moment, whatever its body does.
 #[distributed_lock(
-    key = "hasty:<order>",
+    key = "brief:<order>",
     ttl = "1s",
     max_hold = "1s",
     on_conflict = "queue",
@@ -137,36 +146,36 @@ pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Resul
     attempts = 3,
     manager = shop
 )]
-pub(crate) async fn ship_hastily(
+pub(crate) async fn ship_short_hold(
     #[state] shop: &Shop,
     order: u64,
     name: String,
-    act: Act,
+    action: Action,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &act).await.map(Outcome::Done)
+    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
-/// As [`ship_hastily`]; what comes after a loss is what the arguments say.
+/// As [`ship_short_hold`]; what comes after a loss is what the arguments say.
 #[distributed_lock(
-    key = "hasty:<order>",
+    key = "brief:<order>",
     ttl = "1s",
     max_hold = "1s",
     on_conflict = "queue",
     delay = "100ms",
     attempts = 3,
-    compensate = apologize(accepted, &reason),
+    compensate = compensate(accepted, &reason),
     manager = shop
 )]
-pub(crate) async fn ship_or_apologize(
+pub(crate) async fn ship_compensated(
     #[state] shop: &Shop,
     order: u64,
     name: String,
     accepted: bool,
 ) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &Act::Hang).await.map(Outcome::Done)
+    shop.perform(order, &name, &Action::Hang).await.map(Outcome::Done)
 }
 
-async fn apologize(accepted: bool, reason: &LostReason) -> Result<Outcome<u64>, ShopError> {
+async fn compensate(accepted: bool, reason: &LostReason) -> Result<Outcome<u64>, ShopError> {
     if accepted {
         Ok(Outcome::Done(0))
     } else {
@@ -176,22 +185,22 @@ async fn apologize(accepted: bool, reason: &LostReason) -> Result<Outcome<u64>, 
 
 /// An argument that does not serialize.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Unspeakable;
+pub(crate) struct Unserializable;
 
-impl Serialize for Unspeakable {
+impl Serialize for Unserializable {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         Err(serde::ser::Error::custom("words fail"))
     }
 }
 
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
-pub(crate) async fn ship_unspeakable(
+pub(crate) async fn ship_unserializable(
     #[state] shop: &Shop,
     order: u64,
-    wish: Unspeakable,
+    wish: Unserializable,
 ) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{wish:?}");
-    shop.perform(order, &name, &Act::Note).await.map(Outcome::Done)
+    shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// What the version of now makes of what older ones stored.
@@ -210,27 +219,27 @@ pub(crate) async fn ship_parcels(
     note: Option<String>,
 ) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{parcels} parcels to {address}{}", note.unwrap_or_default());
-    shop.perform(order, &name, &Act::Note).await.map(Outcome::Done)
+    shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// Says in a trace that its body runs.
 #[distributed_lock(key = "traced:<name>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
-pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, act: Act) -> Result<Outcome<u64>, ShopError> {
-    tracing::info!(call = name, "the body runs");
-    shop.perform(0, &name, &act).await.map(Outcome::Done)
+pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, action: Action) -> Result<Outcome<u64>, ShopError> {
+    tracing::info!(job = name, "the body runs");
+    shop.perform(0, &name, &action).await.map(Outcome::Done)
 }
 
 /// An argument that may be NaN, which JSON does not have.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_weight(#[state] shop: &Shop, order: u64, weight: f64) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{weight} kg");
-    shop.perform(order, &name, &Act::Note).await.map(Outcome::Done)
+    shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// May be called by a body that holds its lock, if that says so too: see [`ship_around`].
 #[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_inside(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, "inside", &Act::Note).await.map(Outcome::Done)
+    shop.perform(order, "inside", &Action::Succeed).await.map(Outcome::Done)
 }
 
 #[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", delay = "1h", manager = shop)]

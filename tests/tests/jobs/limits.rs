@@ -2,10 +2,11 @@
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, RedlockGroup, each_backend};
 
-use crate::functions::{Unspeakable, ship, ship_traced, ship_unspeakable, ship_weight};
-use crate::support::{Act, Shop, ShopError, counts, dead, hold, key};
+use crate::functions::{Unserializable, ship, ship_traced, ship_unserializable, ship_weight};
+use crate::payload::PAYLOADS;
+use crate::support::{Action, Shop, ShopError, counts, hold, key, until_dead, until_done};
 
 /// The lock's error in what an annotated function said.
 fn lock_error(result: Result<Outcome<u64>, ShopError>) -> LockError {
@@ -16,7 +17,7 @@ fn lock_error(result: Result<Outcome<u64>, ShopError>) -> LockError {
 }
 
 async fn ship_named(shop: &Shop, order: u64, length: usize) -> Result<Outcome<u64>, ShopError> {
-    ship(shop, order, "x".repeat(length), Act::Note).await
+    ship(shop, order, "x".repeat(length), Action::Succeed).await
 }
 
 fn assert_plain(error: &LockError) {
@@ -29,9 +30,9 @@ fn assert_plain(error: &LockError) {
 
 #[tokio::test]
 async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_job_size(2_000).connect().await.unwrap();
-        let (shop, _held) = (Shop::on(&locks), hold(fixture.another_manager(), 7).await);
+        let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
         let error = lock_error(ship_named(&shop, 7, 2_000).await);
         let LockError::JobTooLarge { bytes, limit, .. } = &error else {
             panic!("{error:?}");
@@ -44,16 +45,16 @@ async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
         }
         assert_plain(&error);
         assert_eq!(counts(&locks).await, [0; 4]);
-        assert_eq!(shop.begun(), [""; 0]);
+        assert_eq!(shop.started(), [""; 0]);
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_call_below_the_size_limit_is_stored() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_job_size(2_000).connect().await.unwrap();
-        let (shop, _held) = (Shop::on(&locks), hold(fixture.another_manager(), 7).await);
+        let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
         let outcome = ship_named(&shop, 7, 1_500).await.unwrap();
         assert!(outcome.ticket().is_some());
         assert_eq!(counts(&locks).await, [0, 1, 0, 0]);
@@ -63,8 +64,8 @@ async fn a_call_below_the_size_limit_is_stored() {
 
 #[tokio::test]
 async fn the_size_limit_is_one_mebibyte_unless_set() {
-    each_backend(async |fixture: Fixture| {
-        let (shop, _held) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
+    each_backend(async |fixture| {
+        let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let error = lock_error(ship_named(&shop, 7, 1024 * 1024).await);
         assert!(
             matches!(error, LockError::JobTooLarge { limit: 1_048_576, .. }),
@@ -78,9 +79,9 @@ async fn the_size_limit_is_one_mebibyte_unless_set() {
 
 #[tokio::test]
 async fn the_size_limit_is_for_jobs_only() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_job_size(100).connect().await.unwrap();
-        let shop = Shop::on(&locks);
+        let shop = Shop::new(&locks);
         assert_eq!(ship_named(&shop, 7, 2_000).await.unwrap(), Outcome::Done(7));
     })
     .await;
@@ -88,13 +89,13 @@ async fn the_size_limit_is_for_jobs_only() {
 
 #[tokio::test]
 async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(2).connect().await.unwrap();
-        let (shop, _held) = (Shop::on(&locks), hold(fixture.another_manager(), 7).await);
+        let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
         for name in ["one", "two"] {
-            shop.store(7, name, Act::Note).await;
+            shop.enqueue(7, name, Action::Succeed).await;
         }
-        let error = lock_error(ship(&shop, 7, "three".into(), Act::Note).await);
+        let error = lock_error(ship(&shop, 7, "three".into(), Action::Succeed).await);
         assert!(matches!(error, LockError::QueueFull { stored: 2, .. }), "{error:?}");
         let text = error.to_string();
         for part in ["order:7", "2 jobs", "workers", "max_jobs"] {
@@ -102,22 +103,22 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
         }
         assert_plain(&error);
         assert_eq!(counts(&locks).await, [0, 2, 0, 0]);
-        assert_eq!(shop.begun(), [""; 0]);
+        assert_eq!(shop.started(), [""; 0]);
     })
     .await;
 }
 
 #[tokio::test]
 async fn there_is_room_again_when_a_call_has_ended() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(2).connect().await.unwrap();
-        let shop = Shop::on(&locks);
+        let shop = Shop::new(&locks);
         let guard = hold(fixture.another_manager(), 7).await;
-        let first = shop.store(7, "one", Act::Note).await;
-        shop.store(7, "two", Act::Note).await;
+        let first = shop.enqueue(7, "one", Action::Succeed).await;
+        shop.enqueue(7, "two", Action::Succeed).await;
         locks.queue().cancel(first).await.unwrap();
-        shop.store(7, "three", Act::Note).await;
-        lock_error(ship(&shop, 7, "four".into(), Act::Note).await);
+        shop.enqueue(7, "three", Action::Succeed).await;
+        lock_error(ship(&shop, 7, "four".into(), Action::Succeed).await);
         drop(guard);
     })
     .await;
@@ -125,17 +126,17 @@ async fn there_is_room_again_when_a_call_has_ended() {
 
 #[tokio::test]
 async fn dead_letters_do_not_count_for_the_longest_queue() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(1).connect().await.unwrap();
-        let shop = Shop::on(&locks);
+        let shop = Shop::new(&locks);
         let worker = shop.work(&locks);
         for name in ["one", "two", "three"] {
-            let ticket = shop.store_free(7, name, Act::Fail("no stock".into())).await;
-            dead(&locks, ticket).await;
+            let ticket = shop.enqueue_free(7, name, Action::Fail("no stock".into())).await;
+            until_dead(&locks, ticket).await;
         }
         let _held = hold(fixture.another_manager(), 7).await;
-        shop.store(7, "four", Act::Note).await;
-        lock_error(ship(&shop, 7, "five".into(), Act::Note).await);
+        shop.enqueue(7, "four", Action::Succeed).await;
+        lock_error(ship(&shop, 7, "five".into(), Action::Succeed).await);
         worker.stop().await;
     })
     .await;
@@ -143,9 +144,9 @@ async fn dead_letters_do_not_count_for_the_longest_queue() {
 
 #[tokio::test]
 async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
-    each_backend(async |fixture: Fixture| {
-        let (shop, _held) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
-        let error = lock_error(ship_unspeakable(&shop, 7, Unspeakable).await);
+    each_backend(async |fixture| {
+        let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
+        let error = lock_error(ship_unserializable(&shop, 7, Unserializable).await);
         assert!(
             matches!(error, LockError::Unstorable { argument: "wish", .. }),
             "{error:?}"
@@ -158,22 +159,22 @@ async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
         assert!(source.contains("words fail"), "{source}");
         assert_plain(&error);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
-        assert_eq!(shop.begun(), [""; 0]);
+        assert_eq!(shop.started(), [""; 0]);
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
-    let group = lock_tests::RedlockGroup::start(3);
+    let group = RedlockGroup::start(3);
     let locks = LockManager::connect(&group.url()).await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let _held = hold(&locks, 7).await;
-    let error = lock_error(ship(&shop, 7, "never".into(), Act::Note).await);
+    let error = lock_error(ship(&shop, 7, "never".into(), Action::Succeed).await);
     assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
     assert_eq!(error.key().unwrap().as_str(), key(7));
     assert!(error.to_string().contains("redis://"), "{error}");
-    assert_eq!(shop.begun(), [""; 0]);
+    assert_eq!(shop.started(), [""; 0]);
 
     let error = locks.queue().counts().await.unwrap_err();
     assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
@@ -183,16 +184,16 @@ async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
 
 #[tokio::test]
 async fn an_argument_that_json_does_not_have_comes_back_equal() {
-    each_backend(async |fixture: Fixture| {
-        let (shop, guard) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
+    each_backend(async |fixture| {
+        let (shop, guard) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let mut last = None;
         for weight in [1.5, f64::NAN, f64::INFINITY] {
             last = ship_weight(&shop, 7, weight).await.unwrap().ticket();
         }
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
-        crate::support::done(fixture.manager(), last.unwrap()).await;
-        assert_eq!(shop.ended(), ["1.5 kg", "NaN kg", "inf kg"]);
+        until_done(fixture.manager(), last.unwrap()).await;
+        assert_eq!(shop.finished(), ["1.5 kg", "NaN kg", "inf kg"]);
         worker.stop().await;
     })
     .await;
@@ -200,12 +201,12 @@ async fn an_argument_that_json_does_not_have_comes_back_equal() {
 
 #[tokio::test]
 async fn a_call_for_an_invalid_key_is_an_error_and_not_stored() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let error = lock_error(ship_traced(&shop, "x".repeat(2_000), Act::Note).await);
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let error = lock_error(ship_traced(&shop, "x".repeat(2_000), Action::Succeed).await);
         assert!(matches!(error, LockError::InvalidKey { .. }), "{error:?}");
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
-        assert_eq!(shop.begun(), [""; 0]);
+        assert_eq!(shop.started(), [""; 0]);
     })
     .await;
 }
@@ -213,25 +214,25 @@ async fn a_call_for_an_invalid_key_is_an_error_and_not_stored() {
 #[tokio::test]
 async fn a_call_for_a_key_of_another_type_is_an_error_and_not_stored() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::on(fixture.manager());
+    let shop = Shop::new(fixture.manager());
     fixture.server().unwrap().cli(&["LPUSH", "lock:order:7", "a", "list"]);
-    let error = lock_error(ship(&shop, 7, "never".into(), Act::Note).await);
+    let error = lock_error(ship(&shop, 7, "never".into(), Action::Succeed).await);
     assert!(matches!(error, LockError::WrongType { .. }), "{error:?}");
     assert_eq!(counts(fixture.manager()).await, [0; 4]);
-    assert_eq!(shop.begun(), [""; 0]);
+    assert_eq!(shop.started(), [""; 0]);
 }
 
 #[tokio::test]
 async fn a_foreign_value_under_the_name_of_the_queue_is_left_alone_and_named() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
-    let (shop, _held) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
-    server.cli(&["SET", crate::payload::PAYLOADS, "somebody else's"]);
-    let error = lock_error(ship(&shop, 7, "never".into(), Act::Note).await);
+    let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
+    server.cli(&["SET", PAYLOADS, "somebody else's"]);
+    let error = lock_error(ship(&shop, 7, "never".into(), Action::Succeed).await);
     assert!(!error.is_conflict(), "{error:?}");
     assert!(
         error.to_string().contains("lock:distributed-lock:{queue:lock:}"),
         "{error}"
     );
-    assert_eq!(server.get(crate::payload::PAYLOADS).as_deref(), Some("somebody else's"));
+    assert_eq!(server.get(PAYLOADS).as_deref(), Some("somebody else's"));
 }

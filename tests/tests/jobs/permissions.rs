@@ -4,8 +4,10 @@ use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobState};
 use lock_tests::RedisServer;
 
-use crate::functions::ship_soon;
-use crate::support::{Act, Shop, Working, counts, dead, done, hold, ms, stored, waiting};
+use crate::functions::{ship, ship_short_delay};
+use crate::support::{
+    Action, Shop, ShopError, WorkerTask, counts, get_job, hold, ms, until_dead, until_done, until_postponed, waiting,
+};
 
 const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
 
@@ -38,34 +40,36 @@ async fn least(server: &RedisServer) -> LockManager {
 async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() {
     let server = RedisServer::start();
     let locks = least(&server).await;
-    let (shop, queue) = (Shop::on(&locks), locks.queue());
-    let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
+    let (shop, queue) = (Shop::new(&locks), locks.queue());
+    let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
     // Stored, claimed, kept for longer than its claim, done.
-    let slow = shop.store_free(1, "slow", Act::Linger { ms: 900 }).await;
-    done(&locks, slow).await;
+    let slow = shop.enqueue_free(1, "slow", Action::Sleep { ms: 900 }).await;
+    until_done(&locks, slow).await;
     // Postponed behind a holder; cancelled.
     let guard = hold(&locks, 2).await;
-    let late = ship_soon(&shop, 2, "late".into(), Act::Note).await.unwrap();
+    let late = ship_short_delay(&shop, 2, "late".into(), Action::Succeed)
+        .await
+        .unwrap();
     let late = late.ticket().unwrap();
-    crate::support::until_postponed(&locks, late).await;
-    let waits = shop.store(2, "waits", Act::Note).await;
+    until_postponed(&locks, late).await;
+    let waits = shop.enqueue(2, "waits", Action::Succeed).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);
     for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
         queue.list(state, 0, 10).await.unwrap();
     }
     guard.release().await.unwrap();
-    done(&locks, late).await;
+    until_done(&locks, late).await;
     // Dead, retried in bulk, forgotten.
-    let bad = shop.store_free(3, "bad", Act::Fail("no stock".into())).await;
-    dead(&locks, bad).await;
+    let bad = shop.enqueue_free(3, "bad", Action::Fail("no stock".into())).await;
+    until_dead(&locks, bad).await;
     assert!(queue.retry(bad).await.unwrap());
-    dead(&locks, bad).await;
+    until_dead(&locks, bad).await;
     worker.stop().await;
     assert_eq!(queue.retry_all().await.unwrap(), 1);
     assert_eq!(waiting(&locks).await, 1);
     let worker = shop.work(&locks);
-    dead(&locks, bad).await;
-    assert!(stored(&locks, bad).await.cause().is_some());
+    until_dead(&locks, bad).await;
+    assert!(get_job(&locks, bad).await.cause().is_some());
     assert_eq!(queue.purge(ms(0)).await.unwrap(), 1);
     worker.stop().await;
     assert_eq!(counts(&locks).await, [0; 4]);
@@ -78,13 +82,11 @@ async fn a_user_with_rights_for_locks_only_gets_an_error_with_the_missing_rights
     let server = RedisServer::start();
     let locks = least(&server).await;
     server.cli(&["ACL", "SETUSER", "locker", "-hset", "-zadd", "-hget"]);
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let guard = hold(&locks, 7).await;
-    let error = crate::functions::ship(&shop, 7, "refused".into(), Act::Note)
-        .await
-        .unwrap_err();
+    let error = ship(&shop, 7, "refused".into(), Action::Succeed).await.unwrap_err();
     assert!(
-        matches!(&error, crate::support::ShopError::Lock(error) if error.is_unavailable()),
+        matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
         "{error:?}"
     );
     let text = error.to_string().to_lowercase();

@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, Proxy, each_backend, eventually, within};
+use lock_tests::{Fixture, Proxy, TIMEOUT, each_backend, eventually, within};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use crate::support::{LATE, SOON, Working, ms, soon};
+use crate::support::{WorkerTask, ms, promptly};
 
 /// Job 0 asks the test to kill its worker.
 #[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
@@ -53,7 +53,7 @@ async fn only_the_job_that_kills_its_workers_dies(fixture: Fixture, port: u16) {
                 .url()
                 .replace(&format!(":{port}"), &format!(":{}", proxy.port()));
             let own = LockManager::connect(url).await.unwrap();
-            let worker = Working::start(
+            let worker = WorkerTask::start(
                 own.worker()
                     .job_ttl(ms(1_000))
                     .state(own.clone())
@@ -62,13 +62,13 @@ async fn only_the_job_that_kills_its_workers_dies(fixture: Fixture, port: u16) {
             kill.notified().await;
             proxy.refuse(true);
             proxy.cut();
-            worker.drop_it().await;
+            worker.abort().await;
         }
     };
     let queue = locks.queue();
     let outcomes = join_all(tickets.iter().map(async |ticket| queue.wait(*ticket).await.unwrap()));
     let outcomes = tokio::select! {
-        outcomes = within(LATE * 2, "the jobs end", outcomes) => outcomes,
+        outcomes = within(TIMEOUT * 2, "the jobs end", outcomes) => outcomes,
         () = workers => unreachable!(),
     };
     assert!(matches!(outcomes[0], JobOutcome::Dead { .. }), "{outcomes:?}");
@@ -107,12 +107,12 @@ async fn saga(
 
 #[tokio::test]
 async fn a_body_can_enqueue_the_next_step_for_its_own_key() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, (steps, mut done)) = (fixture.manager(), mpsc::unbounded_channel());
-        let worker = Working::start(locks.worker().state(locks.clone()).state(steps.clone()));
+        let worker = WorkerTask::start(locks.worker().state(locks.clone()).state(steps.clone()));
         saga(locks, &steps, 1).await.unwrap();
         for step in 1..=3 {
-            assert_eq!(soon("a step", done.recv()).await, Some(step));
+            assert_eq!(promptly("a step", done.recv()).await, Some(step));
         }
         worker.stop().await;
     })
@@ -138,8 +138,8 @@ async fn failed_attempts_are_a_few_warnings_with_all_causes() {
     for number in 0..50 {
         enqueue(&locks, &format!("invoice:{number}"), invoice(&locks, number)).await;
     }
-    let worker = Working::start(locks.worker().state(locks.clone()));
-    eventually("all jobs die", SOON, async || {
+    let worker = WorkerTask::start(locks.worker().state(locks.clone()));
+    eventually("all jobs die", TIMEOUT, async || {
         locks.queue().counts().await.unwrap().dead == 50
     })
     .await;

@@ -6,22 +6,22 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket, Worker};
-use lock_tests::{Fixture, Proxy, RedisServer, each_backend, eventually};
+use lock_tests::{Proxy, RedisServer, TIMEOUT, each_backend, eventually};
 
-use crate::child::{self, Child};
+use crate::child::{Child, enqueue_in_child};
 use crate::functions::{Ledger, bill};
-use crate::support::{Act, LATE, Shop, Working, done, hold_key, ms, soon, stored};
+use crate::support::{Action, Shop, WorkerTask, get_job, hold_key, ms, promptly, until_done};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn old_worker(shop: &Shop, locks: &LockManager) -> Worker {
-    locks.worker().state(Ledger(shop.at(locks)))
+    locks.worker().state(Ledger(shop.with_manager(locks)))
 }
 
 /// Enqueues a job that every worker knows, and whose lock is free.
-async fn store_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
+async fn enqueue_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
     let guard = hold_key(locks, &format!("bill:{order}")).await;
-    let outcome = bill(&Ledger(shop.at(locks)), order).await.unwrap();
+    let outcome = bill(&Ledger(shop.with_manager(locks)), order).await.unwrap();
     guard.release().await.unwrap();
     outcome.ticket().expect("the lock was taken")
 }
@@ -29,7 +29,7 @@ async fn store_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
 /// Waits until so many calls are left to workers that know them.
 async fn until_unsupported(locks: &LockManager, count: u64) {
     let what = format!("{count} calls wait for a worker that knows them");
-    eventually(&what, LATE, async || {
+    eventually(&what, TIMEOUT, async || {
         locks.queue().counts().await.unwrap().unsupported == count
     })
     .await;
@@ -37,33 +37,33 @@ async fn until_unsupported(locks: &LockManager, count: u64) {
 
 #[tokio::test]
 async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
-    each_backend(async |fixture: Fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
-        let old = Working::start(old_worker(&shop, locks));
-        let first = shop.store_free(7, "first", Act::Note).await;
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let old = WorkerTask::start(old_worker(&shop, locks));
+        let first = shop.enqueue_free(7, "first", Action::Succeed).await;
         until_unsupported(locks, 1).await;
-        let second = shop.store_free(7, "second", Act::Note).await;
+        let second = shop.enqueue_free(7, "second", Action::Succeed).await;
 
         // An operator sees what it waits for.
-        let [call] = &locks.queue().list(JobState::Unsupported, 0, 10).await.unwrap()[..] else {
+        let [job] = &locks.queue().list(JobState::Unsupported, 0, 10).await.unwrap()[..] else {
             panic!("one call is listed");
         };
-        assert_eq!((call.ticket(), call.attempts_made()), (first, 0));
-        assert_eq!(call.cause(), Some(FailureReason::MissingState));
-        assert!(call.last_error().unwrap().contains("queue::functions::ship"));
-        let age = SystemTime::now().duration_since(call.unsupported_since().unwrap());
+        assert_eq!((job.ticket(), job.attempts_made()), (first, 0));
+        assert_eq!(job.cause(), Some(FailureReason::MissingState));
+        assert!(job.last_error().unwrap().contains("jobs::functions::ship"));
+        let age = SystemTime::now().duration_since(job.unsupported_since().unwrap());
         let age = age.unwrap_or_default();
-        assert!(age < LATE, "{age:?}");
+        assert!(age < TIMEOUT, "{age:?}");
         // The old worker continues with what it knows.
-        done(locks, store_bill(&shop, locks, 7).await).await;
+        until_done(locks, enqueue_bill(&shop, locks, 7).await).await;
 
         let new = shop.work(fixture.another_manager());
-        done(locks, second).await;
-        assert_eq!(shop.ended(), ["bill", "first", "second"]);
+        until_done(locks, second).await;
+        assert_eq!(shop.finished(), ["bill", "first", "second"]);
         // While both are there, too: sooner than any worker looks without having been told.
         for order in 0..20 {
-            let ticket = shop.store_free(order, "at once", Act::Note).await;
-            done(locks, ticket).await;
+            let ticket = shop.enqueue_free(order, "at once", Action::Succeed).await;
+            until_done(locks, ticket).await;
         }
         assert_eq!(locks.queue().counts().await.unwrap().dead, 0);
         old.stop().await;
@@ -74,33 +74,35 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
 
 #[tokio::test]
 async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
-    const CALLS: u64 = 1_000;
-    each_backend(async |fixture: Fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
-        let orders: Vec<u64> = (0..CALLS).collect();
+    const JOBS: u64 = 1_000;
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let orders: Vec<u64> = (0..JOBS).collect();
         let mut tickets = Vec::new();
         for some in orders.chunks(50) {
-            let some = some.iter().map(|order| shop.store_free(*order, "new", Act::Note));
+            let some = some
+                .iter()
+                .map(|order| shop.enqueue_free(*order, "new", Action::Succeed));
             tickets.extend(join_all(some).await);
         }
-        let known = store_bill(&shop, locks, 7).await;
-        let old = Working::start(old_worker(&shop, locks));
+        let known = enqueue_bill(&shop, locks, 7).await;
+        let old = WorkerTask::start(old_worker(&shop, locks));
         // Deadlines for progress, not for all of the work.
-        for goal in (50..=CALLS).step_by(50) {
+        for goal in (50..=JOBS).step_by(50) {
             let unsupported = async || locks.queue().counts().await.unwrap().unsupported;
-            eventually("more are set aside", LATE, async || unsupported().await >= goal).await;
+            eventually("more are set aside", TIMEOUT, async || unsupported().await >= goal).await;
         }
-        done(locks, known).await;
-        until_unsupported(locks, CALLS).await;
+        until_done(locks, known).await;
+        until_unsupported(locks, JOBS).await;
         // Behind all of them.
-        done(locks, store_bill(&shop, locks, 8).await).await;
+        until_done(locks, enqueue_bill(&shop, locks, 8).await).await;
 
         let new = shop.work(fixture.another_manager());
         for goal in (50..=orders.len()).step_by(50) {
-            eventually("more have run", LATE, async || shop.runs("new") >= goal).await;
+            eventually("more have run", TIMEOUT, async || shop.runs("new") >= goal).await;
         }
         for some in tickets.chunks(50) {
-            join_all(some.iter().map(|ticket| done(locks, *ticket))).await;
+            join_all(some.iter().map(|ticket| until_done(locks, *ticket))).await;
         }
         assert_eq!(shop.runs("new"), orders.len());
         old.stop().await;
@@ -113,14 +115,14 @@ async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
 async fn workers_that_do_not_know_a_call_do_not_ask_for_it_again_and_again() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
-    let (watched, direct) = (
+    let (proxied, direct) = (
         LockManager::connect(&proxy.url()).await.unwrap(),
         LockManager::connect(&server.url()).await.unwrap(),
     );
-    let shop = Shop::on(&direct);
-    let old = [(); 3].map(|()| Working::start(old_worker(&shop, &watched)));
+    let shop = Shop::new(&direct);
+    let old = [(); 3].map(|()| WorkerTask::start(old_worker(&shop, &proxied)));
     for order in 0..20 {
-        shop.store_free(order, "new", Act::Note).await;
+        shop.enqueue_free(order, "new", Action::Succeed).await;
     }
     until_unsupported(&direct, 20).await;
     tokio::time::sleep(ms(500)).await;
@@ -138,21 +140,21 @@ async fn two_programs_that_share_a_namespace_run_their_own_calls() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).namespace("shared:");
     let locks = builder.connect().await.unwrap();
-    let shop = Shop::on(&locks);
+    let shop = Shop::new(&locks);
     let ours = shop.work(&locks);
     // The functions of the other program are not linked into this one.
-    let theirs = child::stored(&server, "shared:", 1, &["one", "two", "three"]);
+    let theirs = enqueue_in_child(&server, "shared:", 1, &["one", "two", "three"]);
     until_unsupported(&locks, 1).await;
-    let call = stored(&locks, theirs[0]).await;
-    assert_eq!(call.cause(), Some(FailureReason::UnknownFunction));
-    assert!(call.last_error().unwrap().contains("test_child::queue::deliver"));
+    let job = get_job(&locks, theirs[0]).await;
+    assert_eq!(job.cause(), Some(FailureReason::UnknownFunction));
+    assert!(job.last_error().unwrap().contains("test_child::queue::deliver"));
     let worker = Child::work(&server.url(), &server, "shared:");
     for ticket in theirs {
-        done(&locks, ticket).await;
+        until_done(&locks, ticket).await;
     }
     for order in 0..10 {
-        let ticket = shop.store_free(order, "ours", Act::Note).await;
-        done(&locks, ticket).await;
+        let ticket = shop.enqueue_free(order, "ours", Action::Succeed).await;
+        until_done(&locks, ticket).await;
     }
     worker.finish();
     ours.stop().await;
@@ -161,22 +163,22 @@ async fn two_programs_that_share_a_namespace_run_their_own_calls() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_nobody_has_known_for_an_hour_is_a_dead_letter_and_lets_the_next_one_run() {
     let locks = LockManager::in_memory();
-    let shop = Shop::on(&locks);
-    let ticket = shop.store_free(7, "unknown", Act::Note).await;
-    let old = Working::start(old_worker(&shop, &locks));
+    let shop = Shop::new(&locks);
+    let ticket = shop.enqueue_free(7, "unknown", Action::Succeed).await;
+    let old = WorkerTask::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(59 * MINUTE).await;
-    assert_eq!(stored(&locks, ticket).await.state(), JobState::Unsupported);
+    assert_eq!(get_job(&locks, ticket).await.state(), JobState::Unsupported);
     tokio::time::sleep(2 * MINUTE).await;
-    let call = stored(&locks, ticket).await;
-    assert_eq!((call.state(), call.attempts_made()), (JobState::Dead, 0));
-    assert_eq!(call.cause(), Some(FailureReason::MissingState));
-    let error = call.last_error().unwrap();
+    let job = get_job(&locks, ticket).await;
+    assert_eq!((job.state(), job.attempts_made()), (JobState::Dead, 0));
+    assert_eq!(job.cause(), Some(FailureReason::MissingState));
+    let error = job.last_error().unwrap();
     assert!(error.contains("an hour") && error.contains("::ship"), "{error}");
 
     let new = shop.work(&locks);
     assert!(locks.queue().retry(ticket).await.unwrap());
-    done(&locks, ticket).await;
+    until_done(&locks, ticket).await;
     old.stop().await;
     new.stop().await;
 }
@@ -184,17 +186,17 @@ async fn a_call_that_nobody_has_known_for_an_hour_is_a_dead_letter_and_lets_the_
 #[tokio::test(start_paused = true)]
 async fn a_call_whose_worker_had_no_room_for_an_hour_is_no_dead_letter() {
     let locks = LockManager::in_memory();
-    let shop = Shop::on(&locks);
-    let busy = Working::start(shop.worker(&locks).concurrency(1));
-    shop.store_free(1, "long", Act::Gate).await;
-    shop.until_inside(1).await;
-    let ticket = shop.store_free(7, "patient", Act::Note).await;
-    let old = Working::start(old_worker(&shop, &locks));
+    let shop = Shop::new(&locks);
+    let busy = WorkerTask::start(shop.worker(&locks).concurrency(1));
+    shop.enqueue_free(1, "long", Action::Gate).await;
+    shop.until_running(1).await;
+    let ticket = shop.enqueue_free(7, "patient", Action::Succeed).await;
+    let old = WorkerTask::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(180 * MINUTE).await;
-    assert_eq!(stored(&locks, ticket).await.state(), JobState::Unsupported);
-    shop.open(1);
-    let end = soon("it runs", locks.queue().wait(ticket)).await.unwrap();
+    assert_eq!(get_job(&locks, ticket).await.state(), JobState::Unsupported);
+    shop.open_gate(1);
+    let end = promptly("it runs", locks.queue().wait(ticket)).await.unwrap();
     assert_eq!(end, JobOutcome::Done);
     old.stop().await;
     busy.stop().await;

@@ -5,37 +5,41 @@ use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::{Fixture, Topology, each_backend, eventually};
 
-use crate::functions::ship;
+use crate::functions::{ship, ship_short_delay};
 use crate::support::{
-    Act, POLL, SOON, Shop, ShopError, Working, counts, done, hold, key, ms, no_violation, soon, stored, waiting,
+    Action, BELOW_POLL_INTERVAL, POLL, Shop, ShopError, WorkerTask, assert_exclusive, counts, get_job, hold, key, ms,
+    promptly, until_done, waiting,
 };
 
 /// Waits until the call is stored and nobody runs it; as it was handed back, it was not tried.
 async fn handed_back(locks: &LockManager, ticket: Ticket) {
-    eventually("the call is handed back", SOON, async || waiting(locks).await == 1).await;
-    let call = stored(locks, ticket).await;
+    eventually("the call is handed back", BELOW_POLL_INTERVAL, async || {
+        waiting(locks).await == 1
+    })
+    .await;
+    let job = get_job(locks, ticket).await;
     assert_eq!(
-        (call.attempts_made(), call.cause(), call.worker()),
+        (job.attempts_made(), job.cause(), job.worker()),
         (0, None, None),
-        "{call:?}"
+        "{job:?}"
     );
     let free = async || locks.inspect(key(7)).await.unwrap().is_none();
-    eventually("its lock is free", SOON, free).await;
+    eventually("its lock is free", BELOW_POLL_INTERVAL, free).await;
 }
 
 #[tokio::test]
 async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        let stopped = worker.tell_to_stop();
+        shop.until_running(1).await;
+        let stopped = worker.request_stop();
         tokio::time::sleep(ms(100)).await;
         assert!(!stopped.is_finished(), "it did not wait for the body");
-        shop.open(1);
-        soon("the worker stops", stopped).await.unwrap().unwrap();
-        assert_eq!(shop.ended(), ["gate"]);
+        shop.open_gate(1);
+        promptly("the worker stops", stopped).await.unwrap().unwrap();
+        assert_eq!(shop.finished(), ["gate"]);
         // Settled before the worker had ended.
         assert_eq!(
             fixture.another_manager().queue().wait(ticket).await.unwrap(),
@@ -48,24 +52,24 @@ async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
 
 #[tokio::test]
 async fn a_worker_that_stops_takes_no_more_calls() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let first = shop.store_free(1, "runs", Act::Gate).await;
-        let worker = Working::start(shop.worker(fixture.manager()).concurrency(1));
-        shop.until_inside(1).await;
-        let second = shop.store_free(2, "comes too late", Act::Note).await;
-        let third = shop.store(1, "comes too late too", Act::Note).await;
-        let stopped = worker.tell_to_stop();
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let first = shop.enqueue_free(1, "runs", Action::Gate).await;
+        let worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(1));
+        shop.until_running(1).await;
+        let second = shop.enqueue_free(2, "comes too late", Action::Succeed).await;
+        let third = shop.enqueue(1, "comes too late too", Action::Succeed).await;
+        let stopped = worker.request_stop();
         // Whoever asks now asks after the worker was told; on one thread it has heard that by then.
         tokio::time::sleep(ms(50)).await;
-        shop.open(1);
-        soon("the worker stops", stopped).await.unwrap().unwrap();
-        done(fixture.manager(), first).await;
-        assert_eq!(shop.begun(), ["runs"]);
+        shop.open_gate(1);
+        promptly("the worker stops", stopped).await.unwrap().unwrap();
+        until_done(fixture.manager(), first).await;
+        assert_eq!(shop.started(), ["runs"]);
         assert_eq!(waiting(fixture.manager()).await, 2);
         let worker = shop.work(fixture.another_manager());
-        done(fixture.manager(), second).await;
-        done(fixture.manager(), third).await;
+        until_done(fixture.manager(), second).await;
+        until_done(fixture.manager(), third).await;
         worker.stop().await;
     })
     .await;
@@ -74,38 +78,38 @@ async fn a_worker_that_stops_takes_no_more_calls() {
 #[tokio::test]
 async fn a_worker_that_stops_during_a_poll_hands_its_jobs_back() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
-    let (shop, proxy) = (Shop::on(fixture.manager()), &fixture.proxies()[0]);
-    let ticket = shop.store_free(7, "leased too late", Act::Note).await;
+    let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+    let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
     fixture
         .database()
         .unwrap()
         .sql("UPDATE distributed_lock.job SET due_at = now(), state_at = now()");
     proxy.freeze_before_the(1, POLL);
     let worker = shop.work(fixture.manager());
-    eventually("the worker polls", SOON, async || proxy.is_frozen()).await;
-    let stopped = worker.tell_to_stop();
+    eventually("the worker polls", BELOW_POLL_INTERVAL, async || proxy.is_frozen()).await;
+    let stopped = worker.request_stop();
     tokio::task::yield_now().await;
     proxy.thaw();
-    soon("the worker stops", stopped).await.unwrap().unwrap();
-    assert_eq!(shop.begun(), [""; 0]);
+    promptly("the worker stops", stopped).await.unwrap().unwrap();
+    assert_eq!(shop.started(), [""; 0]);
     handed_back(fixture.manager(), ticket).await;
 }
 
 #[tokio::test]
 async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "slow", Act::HangOnce).await;
-        let worker = Working::start(shop.worker(fixture.manager()).grace(ms(200)));
-        shop.until_inside(1).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
+        let worker = WorkerTask::start(shop.worker(fixture.manager()).grace(ms(200)));
+        shop.until_running(1).await;
         worker.stop().await;
-        assert_eq!(shop.inside(), 0, "the body outlives its worker");
+        assert_eq!(shop.running(), 0, "the body outlives its worker");
         // Handed back when the worker has ended, and not only when its claim does.
         handed_back(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
-        done(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("slow"), 2);
-        no_violation(&shop);
+        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -115,33 +119,33 @@ async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back()
 async fn a_call_is_done_if_its_worker_is_dropped_between_the_success_and_the_release() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(1)).await;
-        let (shop, proxy) = (Shop::on(fixture.manager()), &fixture.proxies()[0]);
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+        let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
+        shop.until_running(1).await;
         proxy.freeze();
-        shop.open(1);
-        shop.until_inside(0).await;
-        worker.drop_it().await;
+        shop.open_gate(1);
+        shop.until_running(0).await;
+        worker.abort().await;
         proxy.thaw();
-        done(fixture.another_manager(), ticket).await;
+        until_done(fixture.another_manager(), ticket).await;
         assert_eq!(shop.runs("gate"), 1);
     }
 }
 
 #[tokio::test]
 async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "slow", Act::HangOnce).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        worker.drop_it().await;
-        eventually("the body is dropped", SOON, async || shop.inside() == 0).await;
+        shop.until_running(1).await;
+        worker.abort().await;
+        eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
         handed_back(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
-        done(fixture.manager(), ticket).await;
-        no_violation(&shop);
+        until_done(fixture.manager(), ticket).await;
+        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -149,16 +153,16 @@ async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() 
 
 #[tokio::test]
 async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        shop.store_free(7, "first", Act::HangOnce).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        shop.enqueue_free(7, "first", Action::HangOnce).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        let last = shop.store(7, "second", Act::Note).await;
-        worker.drop_it().await;
+        shop.until_running(1).await;
+        let last = shop.enqueue(7, "second", Action::Succeed).await;
+        worker.abort().await;
         let worker = shop.work(fixture.another_manager());
-        done(fixture.manager(), last).await;
-        assert_eq!(shop.ended(), ["first", "second"]);
+        until_done(fixture.manager(), last).await;
+        assert_eq!(shop.finished(), ["first", "second"]);
         worker.stop().await;
     })
     .await;
@@ -166,16 +170,16 @@ async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key()
 
 #[tokio::test]
 async fn handing_back_again_and_again_exhausts_no_call() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.manager(), 7).await;
-        let outcome = crate::functions::ship_soon(&shop, 7, "unlucky".into(), Act::Hang).await;
+        let outcome = ship_short_delay(&shop, 7, "unlucky".into(), Action::Hang).await;
         let ticket = outcome.unwrap().ticket().unwrap();
         guard.release().await.unwrap();
         // It has three attempts.
         for round in 1..=5 {
-            let worker = Working::start(shop.worker(fixture.manager()).grace(ms(1)));
-            shop.until_begun(round).await;
+            let worker = WorkerTask::start(shop.worker(fixture.manager()).grace(ms(1)));
+            shop.until_started(round).await;
             worker.stop().await;
             handed_back(fixture.manager(), ticket).await;
         }
@@ -185,18 +189,21 @@ async fn handing_back_again_and_again_exhausts_no_call() {
 
 #[tokio::test]
 async fn a_worker_ends_when_its_manager_is_shut_down_and_its_calls_stay() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.another_manager());
-        let ticket = shop.store_free(7, "slow", Act::HangOnce).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.another_manager());
+        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        soon("the shutdown", fixture.manager().shutdown(ms(200))).await;
-        eventually("the worker has ended", SOON, async || !worker.works()).await;
-        eventually("the body is dropped", SOON, async || shop.inside() == 0).await;
-        let worker = Working::start(shop.worker(fixture.another_manager()));
-        done(fixture.another_manager(), ticket).await;
+        shop.until_running(1).await;
+        promptly("the shutdown", fixture.manager().shutdown(ms(200))).await;
+        eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
+            !worker.is_running()
+        })
+        .await;
+        eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
+        let worker = WorkerTask::start(shop.worker(fixture.another_manager()));
+        until_done(fixture.another_manager(), ticket).await;
         assert_eq!(shop.runs("slow"), 2);
-        no_violation(&shop);
+        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -204,20 +211,23 @@ async fn a_worker_ends_when_its_manager_is_shut_down_and_its_calls_stay() {
 
 #[tokio::test]
 async fn a_shutdown_lets_a_stored_body_end_that_is_done_in_time() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.another_manager());
-        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.another_manager());
+        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        let shutdown = fixture.manager().shutdown(SOON);
+        shop.until_running(1).await;
+        let shutdown = fixture.manager().shutdown(BELOW_POLL_INTERVAL);
         let opens = async {
             tokio::time::sleep(ms(100)).await;
-            shop.open(1);
+            shop.open_gate(1);
         };
         tokio::join!(shutdown, opens);
-        done(fixture.another_manager(), ticket).await;
-        assert_eq!((shop.runs("gate"), shop.ended().len()), (1, 1));
-        eventually("the worker has ended", SOON, async || !worker.works()).await;
+        until_done(fixture.another_manager(), ticket).await;
+        assert_eq!((shop.runs("gate"), shop.finished().len()), (1, 1));
+        eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
+            !worker.is_running()
+        })
+        .await;
     })
     .await;
 }
@@ -225,29 +235,32 @@ async fn a_shutdown_lets_a_stored_body_end_that_is_done_in_time() {
 /// Takes a second lock after the gate.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, "outer", &Act::Gate).await?;
-    ship(shop, other, "inner".to_owned(), Act::Note).await
+    shop.perform(order, "outer", &Action::Gate).await?;
+    ship(shop, other, "inner".to_owned(), Action::Succeed).await
 }
 
 #[tokio::test]
 async fn a_stored_body_gets_a_second_lock_while_its_manager_shuts_down() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
         let ticket = ship_with_another(&shop, 7, 8).await.unwrap().ticket().unwrap();
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
-        shop.until_inside(1).await;
-        let shutdown = fixture.manager().shutdown(SOON);
+        shop.until_running(1).await;
+        let shutdown = fixture.manager().shutdown(BELOW_POLL_INTERVAL);
         let opens = async {
             // The shutdown has begun when this is polled again.
             tokio::task::yield_now().await;
-            shop.open(1);
+            shop.open_gate(1);
         };
         tokio::join!(shutdown, opens);
-        done(fixture.another_manager(), ticket).await;
-        assert_eq!(shop.ended(), ["outer", "inner"]);
-        eventually("the worker has ended", SOON, async || !worker.works()).await;
+        until_done(fixture.another_manager(), ticket).await;
+        assert_eq!(shop.finished(), ["outer", "inner"]);
+        eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
+            !worker.is_running()
+        })
+        .await;
     })
     .await;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::jobs::{Job, JobOutcome, Outcome, Ticket, Worker};
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{eventually, spawn, within};
+use lock_tests::{TIMEOUT, eventually, spawn, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
@@ -15,11 +15,9 @@ use crate::functions::{self, Ledger};
 
 /// The longest that something may take which happens immediately, on a machine with other work. Far
 /// below every ttl and every delay that it is compared with.
-pub(crate) const SOON: Duration = Duration::from_secs(8);
-/// For what only has to happen some time.
-pub(crate) const LATE: Duration = Duration::from_secs(30);
+pub(crate) const BELOW_POLL_INTERVAL: Duration = Duration::from_secs(8);
 /// The longest that a call may take when the backend does not answer.
-pub(crate) const ANSWER: Duration = Duration::from_secs(5);
+pub(crate) const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a worker's request for jobs contains on PostgreSQL.
 pub(crate) const POLL: &str = r#""do":"lease""#;
@@ -29,8 +27,8 @@ pub(crate) const fn ms(milliseconds: u64) -> Duration {
 }
 
 /// Awaits something that must happen immediately.
-pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
-    within(SOON, what, future).await
+pub(crate) async fn promptly<F: Future>(what: &str, future: F) -> F::Output {
+    within(BELOW_POLL_INTERVAL, what, future).await
 }
 
 /// What a body fails with when it is told to, beside the lock's own errors.
@@ -44,11 +42,11 @@ pub(crate) enum ShopError {
 
 /// What a body does. It is stored with the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Is done immediately.
-    Note,
+    Succeed,
     /// Lets others have their turn.
-    Linger { ms: u64 },
+    Sleep { ms: u64 },
     /// Waits until the test lets it go.
     Gate,
     /// Fails with this text.
@@ -70,11 +68,11 @@ pub(crate) enum Act {
 #[derive(Clone)]
 pub(crate) struct Shop {
     locks: LockManager,
-    seen: Arc<Seen>,
+    shared: Arc<Shared>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Shared {
     journal: Mutex<Journal>,
     gate: Gate,
 }
@@ -89,12 +87,12 @@ impl Default for Gate {
 
 #[derive(Default)]
 struct Journal {
-    begun: Vec<String>,
-    ended: Vec<String>,
-    inside: Vec<(u64, String)>,
-    most_inside: usize,
+    started: Vec<String>,
+    finished: Vec<String>,
+    running: Vec<(u64, String)>,
+    max_running: usize,
     /// The orders whose lock the test holds at the moment.
-    closed: HashSet<u64>,
+    held: HashSet<u64>,
     /// What must never happen, and did.
     violations: Vec<String>,
 }
@@ -106,37 +104,42 @@ impl AsRef<LockManager> for Shop {
 }
 
 impl Shop {
-    pub(crate) fn on(locks: &LockManager) -> Shop {
+    pub(crate) fn new(locks: &LockManager) -> Shop {
         Shop {
             locks: locks.clone(),
-            seen: Arc::default(),
+            shared: Arc::default(),
         }
     }
 
     /// The same shop for callers with another manager.
-    pub(crate) fn at(&self, locks: &LockManager) -> Shop {
+    pub(crate) fn with_manager(&self, locks: &LockManager) -> Shop {
         Shop {
             locks: locks.clone(),
-            seen: Arc::clone(&self.seen),
+            shared: Arc::clone(&self.shared),
         }
     }
 
     /// A worker of that manager, lent this shop.
     pub(crate) fn worker(&self, locks: &LockManager) -> Worker {
-        locks.worker().state(self.at(locks)).state(Ledger(self.at(locks)))
+        locks
+            .worker()
+            .state(self.with_manager(locks))
+            .state(Ledger(self.with_manager(locks)))
     }
 
     /// Starts a worker of that manager.
-    pub(crate) fn work(&self, locks: &LockManager) -> Working {
-        Working::start(self.worker(locks))
+    pub(crate) fn work(&self, locks: &LockManager) -> WorkerTask {
+        WorkerTask::start(self.worker(locks))
     }
 
-    /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_once`] if
+    /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_one_attempt`] if
     /// the body is to fail, so that it is dead then.
-    pub(crate) async fn store(&self, order: u64, name: &str, act: Act) -> Ticket {
-        let outcome = match act {
-            Act::Fail(_) | Act::Panic(_) => functions::ship_once(self, order, name.to_owned(), act).await,
-            _ => functions::ship(self, order, name.to_owned(), act).await,
+    pub(crate) async fn enqueue(&self, order: u64, name: &str, action: Action) -> Ticket {
+        let outcome = match action {
+            Action::Fail(_) | Action::Panic(_) => {
+                functions::ship_one_attempt(self, order, name.to_owned(), action).await
+            }
+            _ => functions::ship(self, order, name.to_owned(), action).await,
         };
         match outcome.unwrap() {
             Outcome::Queued(ticket) => ticket,
@@ -144,134 +147,134 @@ impl Shop {
         }
     }
 
-    /// As [`Shop::store`], with [`functions::ship_stubbornly`].
-    pub(crate) async fn store_stubborn(&self, order: u64, name: &str, act: Act) -> Ticket {
-        let outcome = functions::ship_stubbornly(self, order, name.to_owned(), act).await;
+    /// As [`Shop::enqueue`], with [`functions::ship_many_attempts`].
+    pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> Ticket {
+        let outcome = functions::ship_many_attempts(self, order, name.to_owned(), action).await;
         let ticket = outcome.unwrap().ticket();
         ticket.unwrap_or_else(|| panic!("{name} ran, though the lock of order {order} is taken"))
     }
 
-    /// As [`Shop::store_stubborn`] while a guard of this test is there, which is released again.
-    pub(crate) async fn store_stubborn_free(&self, order: u64, name: &str, act: Act) -> Ticket {
+    /// As [`Shop::enqueue_retrying`] while a guard of this test is there, which is released again.
+    pub(crate) async fn enqueue_retrying_free(&self, order: u64, name: &str, action: Action) -> Ticket {
         let guard = hold(&self.locks, order).await;
-        let ticket = self.store_stubborn(order, name, act).await;
+        let ticket = self.enqueue_retrying(order, name, action).await;
         guard.release().await.unwrap();
         ticket
     }
 
-    /// As [`Shop::store`] while a guard of this test is there, which is released again.
-    pub(crate) async fn store_free(&self, order: u64, name: &str, act: Act) -> Ticket {
+    /// As [`Shop::enqueue`] while a guard of this test is there, which is released again.
+    pub(crate) async fn enqueue_free(&self, order: u64, name: &str, action: Action) -> Ticket {
         let guard = hold(&self.locks, order).await;
-        let ticket = self.store(order, name, act).await;
+        let ticket = self.enqueue(order, name, action).await;
         guard.release().await.unwrap();
         ticket
     }
 
     /// The names of the calls whose bodies began, in that order.
-    pub(crate) fn begun(&self) -> Vec<String> {
-        self.seen.journal.lock().unwrap().begun.clone()
+    pub(crate) fn started(&self) -> Vec<String> {
+        self.shared.journal.lock().unwrap().started.clone()
     }
 
     /// The names of the calls whose bodies came to their end, in that order.
-    pub(crate) fn ended(&self) -> Vec<String> {
-        self.seen.journal.lock().unwrap().ended.clone()
+    pub(crate) fn finished(&self) -> Vec<String> {
+        self.shared.journal.lock().unwrap().finished.clone()
     }
 
     /// How often the body of this call began.
     pub(crate) fn runs(&self, name: &str) -> usize {
-        self.begun().iter().filter(|begun| *begun == name).count()
+        self.started().iter().filter(|started| *started == name).count()
     }
 
     /// How many bodies are under way.
-    pub(crate) fn inside(&self) -> usize {
-        self.seen.journal.lock().unwrap().inside.len()
+    pub(crate) fn running(&self) -> usize {
+        self.shared.journal.lock().unwrap().running.len()
     }
 
     /// How many bodies were under way at most.
-    pub(crate) fn most_inside(&self) -> usize {
-        self.seen.journal.lock().unwrap().most_inside
+    pub(crate) fn max_running(&self) -> usize {
+        self.shared.journal.lock().unwrap().max_running
     }
 
     /// What must never happen: a body without its lock, or beside another one for its order.
     pub(crate) fn violations(&self) -> Vec<String> {
-        self.seen.journal.lock().unwrap().violations.clone()
+        self.shared.journal.lock().unwrap().violations.clone()
     }
 
     /// From now on (`true`) the test holds the lock of this order: a body that is there is a
     /// violation.
-    pub(crate) fn closed(&self, order: u64, closed: bool) {
-        let mut journal = self.seen.journal.lock().unwrap();
-        if closed {
-            journal.closed.insert(order);
-            let inside = journal.inside.iter().any(|(inside, _)| *inside == order);
-            if inside {
+    pub(crate) fn mark_held(&self, order: u64, held: bool) {
+        let mut journal = self.shared.journal.lock().unwrap();
+        if held {
+            journal.held.insert(order);
+            let running = journal.running.iter().any(|(running, _)| *running == order);
+            if running {
                 journal.violations.push(format!(
                     "a body of order {order} is there while the test holds its lock"
                 ));
             }
         } else {
-            journal.closed.remove(&order);
+            journal.held.remove(&order);
         }
     }
 
     /// Waits until so many bodies are under way.
-    pub(crate) async fn until_inside(&self, count: usize) {
+    pub(crate) async fn until_running(&self, count: usize) {
         let what = format!("{count} bodies are under way");
-        eventually(&what, SOON, async || self.inside() == count).await;
+        eventually(&what, BELOW_POLL_INTERVAL, async || self.running() == count).await;
     }
 
     /// Waits until so many bodies began.
-    pub(crate) async fn until_begun(&self, count: usize) {
+    pub(crate) async fn until_started(&self, count: usize) {
         let what = format!("{count} bodies have begun");
-        eventually(&what, SOON, async || self.begun().len() >= count).await;
+        eventually(&what, BELOW_POLL_INTERVAL, async || self.started().len() >= count).await;
     }
 
     /// Lets so many bodies pass the gate, now or when they come.
-    pub(crate) fn open(&self, bodies: usize) {
-        self.seen.gate.0.add_permits(bodies);
+    pub(crate) fn open_gate(&self, bodies: usize) {
+        self.shared.gate.0.add_permits(bodies);
     }
 
     /// What all bodies do. Gives the order.
-    pub(crate) async fn perform(&self, order: u64, name: &str, act: &Act) -> Result<u64, ShopError> {
-        let _inside = self.enter(order, name);
+    pub(crate) async fn perform(&self, order: u64, name: &str, action: &Action) -> Result<u64, ShopError> {
+        let _running = self.enter(order, name);
         let runs = self.runs(name);
-        match act {
-            Act::Note => {}
-            Act::Linger { ms } => tokio::time::sleep(Duration::from_millis(*ms)).await,
-            Act::Gate => self.seen.gate.0.acquire().await.unwrap().forget(),
-            Act::Fail(text) => return Err(ShopError::Refused(text.clone())),
-            Act::Panic(text) => panic!("{text}"),
-            Act::Block { ms } => std::thread::sleep(Duration::from_millis(*ms)),
-            Act::Recover if runs == 1 => return Err(ShopError::Refused("not yet".to_owned())),
-            Act::Recover if runs == 2 => panic!("not yet, either"),
-            Act::Recover => {}
-            Act::HangOnce if runs > 1 => {}
-            Act::HangOnce | Act::Hang => std::future::pending().await,
+        match action {
+            Action::Succeed => {}
+            Action::Sleep { ms } => tokio::time::sleep(Duration::from_millis(*ms)).await,
+            Action::Gate => self.shared.gate.0.acquire().await.unwrap().forget(),
+            Action::Fail(text) => return Err(ShopError::Refused(text.clone())),
+            Action::Panic(text) => panic!("{text}"),
+            Action::Block { ms } => std::thread::sleep(Duration::from_millis(*ms)),
+            Action::Recover if runs == 1 => return Err(ShopError::Refused("not yet".to_owned())),
+            Action::Recover if runs == 2 => panic!("not yet, either"),
+            Action::Recover => {}
+            Action::HangOnce if runs > 1 => {}
+            Action::HangOnce | Action::Hang => std::future::pending().await,
         }
-        self.seen.journal.lock().unwrap().ended.push(name.to_owned());
+        self.shared.journal.lock().unwrap().finished.push(name.to_owned());
         Ok(order)
     }
 
-    fn enter(&self, order: u64, name: &str) -> Inside<'_> {
+    fn enter(&self, order: u64, name: &str) -> RunningBody<'_> {
         let held = lock_runtime::current().is_some_and(|lease| lease.is_held());
-        let mut journal = self.seen.journal.lock().unwrap();
+        let mut journal = self.shared.journal.lock().unwrap();
         if !held {
             journal.violations.push(format!("{name} runs without its lock"));
         }
-        if journal.closed.contains(&order) {
+        if journal.held.contains(&order) {
             journal
                 .violations
                 .push(format!("{name} runs while the test holds the lock of order {order}"));
         }
-        if let Some((_, other)) = journal.inside.iter().find(|(inside, _)| *inside == order) {
+        if let Some((_, other)) = journal.running.iter().find(|(running, _)| *running == order) {
             let violation = format!("{name} runs beside {other}");
             journal.violations.push(violation);
         }
-        journal.begun.push(name.to_owned());
-        journal.inside.push((order, name.to_owned()));
-        journal.most_inside = journal.most_inside.max(journal.inside.len());
+        journal.started.push(name.to_owned());
+        journal.running.push((order, name.to_owned()));
+        journal.max_running = journal.max_running.max(journal.running.len());
         drop(journal);
-        Inside {
+        RunningBody {
             shop: self,
             order,
             name: name.to_owned(),
@@ -280,61 +283,61 @@ impl Shop {
 }
 
 /// A body that is under way.
-struct Inside<'a> {
+struct RunningBody<'a> {
     shop: &'a Shop,
     order: u64,
     name: String,
 }
 
-impl Drop for Inside<'_> {
+impl Drop for RunningBody<'_> {
     fn drop(&mut self) {
-        let mut journal = self.shop.seen.journal.lock().unwrap();
+        let mut journal = self.shop.shared.journal.lock().unwrap();
         let ours = |(order, name): &(u64, String)| *order == self.order && *name == self.name;
-        if let Some(index) = journal.inside.iter().position(ours) {
-            journal.inside.remove(index);
+        if let Some(index) = journal.running.iter().position(ours) {
+            journal.running.remove(index);
         }
     }
 }
 
 /// A worker under way, in a task of its own.
-pub(crate) struct Working {
+pub(crate) struct WorkerTask {
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), LockError>>,
 }
 
-impl Working {
-    pub(crate) fn start(worker: Worker) -> Working {
+impl WorkerTask {
+    pub(crate) fn start(worker: Worker) -> WorkerTask {
         let (stop, stopped) = oneshot::channel();
         let task = spawn(worker.run_until(stopped));
-        Working { stop, task }
+        WorkerTask { stop, task }
     }
 
     /// Tells it to stop, without waiting for that.
-    pub(crate) fn tell_to_stop(self) -> JoinHandle<Result<(), LockError>> {
+    pub(crate) fn request_stop(self) -> JoinHandle<Result<(), LockError>> {
         let _ = self.stop.send(());
         self.task
     }
 
     /// Stops it, and waits until it has stopped.
     pub(crate) async fn stop(self) {
-        let task = self.tell_to_stop();
-        soon("the worker stops", task).await.unwrap().unwrap();
+        let task = self.request_stop();
+        promptly("the worker stops", task).await.unwrap().unwrap();
     }
 
     /// Drops the future of the worker.
-    pub(crate) async fn drop_it(self) {
+    pub(crate) async fn abort(self) {
         self.task.abort();
-        let ended = soon("the task of the worker is gone", self.task).await;
+        let ended = promptly("the task of the worker is gone", self.task).await;
         assert!(ended.unwrap_err().is_cancelled());
     }
 
     /// Whether it works.
-    pub(crate) fn works(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }
 }
 
-/// The key of [`functions::ship`] and of [`functions::ship_soon`].
+/// The key of [`functions::ship`] and of [`functions::ship_short_delay`].
 pub(crate) fn key(order: u64) -> String {
     format!("order:{order}")
 }
@@ -346,33 +349,33 @@ pub(crate) async fn hold(locks: &LockManager, order: u64) -> LockGuard {
 
 /// Takes a lock, for a time that no test lives to see.
 pub(crate) async fn hold_key(locks: &LockManager, key: &str) -> LockGuard {
-    let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait(SOON);
+    let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait(BELOW_POLL_INTERVAL);
     lock.acquire().await.unwrap()
 }
 
 /// How the call ends, which it must soon.
-pub(crate) async fn end(locks: &LockManager, ticket: Ticket) -> JobOutcome {
+pub(crate) async fn until_ended(locks: &LockManager, ticket: Ticket) -> JobOutcome {
     let queue = locks.queue();
     let what = format!("the call {ticket} ends");
-    soon(&what, queue.wait(ticket)).await.unwrap()
+    promptly(&what, queue.wait(ticket)).await.unwrap()
 }
 
 /// The call must be done soon.
-pub(crate) async fn done(locks: &LockManager, ticket: Ticket) {
-    assert_eq!(end(locks, ticket).await, JobOutcome::Done);
+pub(crate) async fn until_done(locks: &LockManager, ticket: Ticket) {
+    assert_eq!(until_ended(locks, ticket).await, JobOutcome::Done);
 }
 
 /// The call must be a dead letter soon.
-pub(crate) async fn dead(locks: &LockManager, ticket: Ticket) -> Job {
-    let end = end(locks, ticket).await;
+pub(crate) async fn until_dead(locks: &LockManager, ticket: Ticket) -> Job {
+    let end = until_ended(locks, ticket).await;
     assert!(matches!(end, JobOutcome::Dead { .. }), "{end:?}");
-    stored(locks, ticket).await
+    get_job(locks, ticket).await
 }
 
 /// The call as it is stored now.
-pub(crate) async fn stored(locks: &LockManager, ticket: Ticket) -> Job {
-    let call = locks.queue().get(ticket).await.unwrap();
-    call.unwrap_or_else(|| panic!("the call {ticket} is not stored"))
+pub(crate) async fn get_job(locks: &LockManager, ticket: Ticket) -> Job {
+    let job = locks.queue().get(ticket).await.unwrap();
+    job.unwrap_or_else(|| panic!("the call {ticket} is not stored"))
 }
 
 /// How many calls are due, delayed, running and dead.
@@ -388,12 +391,12 @@ pub(crate) async fn waiting(locks: &LockManager) -> u64 {
 }
 
 /// Nothing that must never happen did.
-pub(crate) fn no_violation(shop: &Shop) {
+pub(crate) fn assert_exclusive(shop: &Shop) {
     assert_eq!(shop.violations(), [""; 0]);
 }
 
 /// Waits until a worker has tried the call and found its lock taken.
 pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
-    let has_error = async || stored(locks, ticket).await.last_error().is_some();
-    lock_tests::eventually("the call has met the holder", SOON, has_error).await;
+    let has_error = async || get_job(locks, ticket).await.last_error().is_some();
+    eventually("a worker has found the lock held", TIMEOUT, has_error).await;
 }

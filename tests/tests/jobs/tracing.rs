@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{Ticket, TracePropagation};
 use lock_tests::traces::{Fields, Traced, Traces};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{TIMEOUT, each_backend, eventually};
 use tracing::Span;
 
-use crate::functions::ship_traced;
-use crate::support::{Act, SOON, Shop, dead, done, hold_key};
+use crate::functions::{ship_short_delay, ship_traced};
+use crate::support::{Action, Shop, hold_key, until_dead, until_done};
 
 /// The events that say this in any of their fields.
 fn events_with(text: &str) -> Vec<Traced> {
@@ -19,16 +19,18 @@ fn events_with(text: &str) -> Vec<Traced> {
 /// The spans around runs of this call's body, one for each run that has begun.
 fn runs(name: &str) -> Vec<Fields> {
     let of_the_body =
-        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("call") == name;
+        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("job") == name;
     let events = Traces::of_process().events(of_the_body);
     let run = |event: Traced| event.spans.into_iter().find(|(span, _)| *span == "job");
     events.into_iter().filter_map(run).map(|(_, fields)| fields).collect()
 }
 
 /// Enqueues a job under the name while its lock is held, then releases it.
-async fn store(locks: &LockManager, shop: &Shop, name: &str, act: Act) -> Ticket {
+async fn enqueue_traced(locks: &LockManager, shop: &Shop, name: &str, action: Action) -> Ticket {
     let guard = hold_key(locks, &format!("traced:{name}")).await;
-    let outcome = ship_traced(&shop.at(locks), name.to_owned(), act).await.unwrap();
+    let outcome = ship_traced(&shop.with_manager(locks), name.to_owned(), action)
+        .await
+        .unwrap();
     guard.release().await.unwrap();
     outcome.ticket().unwrap()
 }
@@ -36,10 +38,10 @@ async fn store(locks: &LockManager, shop: &Shop, name: &str, act: Act) -> Ticket
 #[tokio::test]
 async fn storing_a_call_is_an_event_with_its_key_and_ticket() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("stored-{}", fixture.name()));
-        let shop = Shop::on(locks);
-        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let shop = Shop::new(locks);
+        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
         let events = events_with(&ticket.to_string());
         let stored = events.iter().find(|event| event.fields.say("stored"));
         let stored = stored.unwrap_or_else(|| panic!("nothing says that it was stored: {events:?}"));
@@ -52,17 +54,17 @@ async fn storing_a_call_is_an_event_with_its_key_and_ticket() {
 #[tokio::test]
 async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_body() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("run-{}", fixture.name()));
-        let shop = Shop::on(locks);
-        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let shop = Shop::new(locks);
+        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
         let worker = shop.work(locks);
-        done(locks, ticket).await;
+        until_done(locks, ticket).await;
         let runs = runs(&name);
         assert_eq!(runs.len(), 1, "{runs:?}");
         assert_eq!(runs[0].get("key"), format!("traced:{name}"));
         assert_eq!(runs[0].get("ticket"), ticket.to_string());
-        assert_eq!(runs[0].get("function"), "queue::functions::ship_traced");
+        assert_eq!(runs[0].get("function"), "jobs::functions::ship_traced");
         assert_eq!(runs[0].get("attempt"), "1");
         worker.stop().await;
     })
@@ -72,10 +74,10 @@ async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_bo
 #[tokio::test]
 async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let name = format!("direct-{}", fixture.name());
-        let shop = Shop::on(fixture.manager());
-        ship_traced(&shop, name.clone(), Act::Note).await.unwrap();
+        let shop = Shop::new(fixture.manager());
+        ship_traced(&shop, name.clone(), Action::Succeed).await.unwrap();
         assert!(runs(&name).is_empty());
         let events = events_with(&format!("traced:{name}"));
         assert!(events.iter().all(|event| !event.is_warning()), "{events:?}");
@@ -86,12 +88,12 @@ async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
 #[tokio::test]
 async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
-        let shop = Shop::on(locks);
+        let shop = Shop::new(locks);
         let worker = shop.work(locks);
-        let ticket = store(locks, &shop, &name, Act::Fail("no stock".into())).await;
-        dead(locks, ticket).await;
+        let ticket = enqueue_traced(locks, &shop, &name, Action::Fail("no stock".into())).await;
+        until_dead(locks, ticket).await;
         let warned = async || {
             let mut events = events_with("no stock");
             // In its fields, or in those of the span that it is in.
@@ -101,7 +103,7 @@ async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
                 .iter()
                 .any(|event| all(event).contains(&format!("traced:{name}")))
         };
-        eventually("a warning about the dead letter", SOON, warned).await;
+        eventually("a warning about the dead letter", TIMEOUT, warned).await;
         worker.stop().await;
     })
     .await;
@@ -110,12 +112,12 @@ async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
 #[tokio::test]
 async fn a_call_that_goes_well_is_no_warning() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("quiet-{}", fixture.name()));
-        let shop = Shop::on(locks);
-        let ticket = store(locks, &shop, &name, Act::Note).await;
+        let shop = Shop::new(locks);
+        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
         let worker = shop.work(locks);
-        done(locks, ticket).await;
+        until_done(locks, ticket).await;
         worker.stop().await;
         let mut events = events_with(&format!("traced:{name}"));
         events.extend(events_with(&ticket.to_string()));
@@ -128,17 +130,17 @@ async fn a_call_that_goes_well_is_no_warning() {
 #[tokio::test]
 async fn redacted_keys_are_in_no_span_and_no_event() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.builder().redact_keys(true).connect().await.unwrap();
         let name = format!("secret-{}", fixture.name());
-        let (shop, key) = (Shop::on(&locks), format!("traced:{name}"));
+        let (shop, key) = (Shop::new(&locks), format!("traced:{name}"));
         let worker = shop.work(&locks);
-        let good = store(&locks, &shop, &name, Act::Note).await;
-        done(&locks, good).await;
-        let bad = store(&locks, &shop, &name, Act::Fail("no stock".into())).await;
-        dead(&locks, bad).await;
-        let panics = store(&locks, &shop, &name, Act::Panic("no sense".into())).await;
-        dead(&locks, panics).await;
+        let good = enqueue_traced(&locks, &shop, &name, Action::Succeed).await;
+        until_done(&locks, good).await;
+        let bad = enqueue_traced(&locks, &shop, &name, Action::Fail("no stock".into())).await;
+        until_dead(&locks, bad).await;
+        let panics = enqueue_traced(&locks, &shop, &name, Action::Panic("no sense".into())).await;
+        until_dead(&locks, panics).await;
         worker.stop().await;
         assert!(!runs(&name).is_empty(), "nothing was traced, so this showed nothing");
         assert!(!events_with(&bad.to_string()).is_empty() || !runs(&name).is_empty());
@@ -174,17 +176,17 @@ impl TracePropagation for Requests {
 #[tokio::test]
 async fn the_context_of_the_caller_arrives_where_its_call_runs() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let builder = || fixture.builder().trace_propagation(Requests);
         let (caller, locks) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
         let name = format!("carried-{}", fixture.name());
         let request = format!("request-of-{name}");
-        let shop = Shop::on(&caller);
+        let shop = Shop::new(&caller);
         let ticket = REQUEST
-            .scope(request.clone(), store(&caller, &shop, &name, Act::Note))
+            .scope(request.clone(), enqueue_traced(&caller, &shop, &name, Action::Succeed))
             .await;
         let worker = shop.work(&locks);
-        done(&locks, ticket).await;
+        until_done(&locks, ticket).await;
         worker.stop().await;
         let arrived = events_with(&request);
         assert_eq!(arrived.len(), 1, "{arrived:?}");
@@ -197,15 +199,18 @@ async fn the_context_of_the_caller_arrives_where_its_call_runs() {
 #[tokio::test]
 async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let caller = fixture.builder().trace_propagation(Requests).connect().await.unwrap();
         let name = format!("not-carried-{}", fixture.name());
-        let shop = Shop::on(&caller);
+        let shop = Shop::new(&caller);
         let ticket = REQUEST
-            .scope("nobody asks".to_owned(), store(&caller, &shop, &name, Act::Note))
+            .scope(
+                "nobody asks".to_owned(),
+                enqueue_traced(&caller, &shop, &name, Action::Succeed),
+            )
             .await;
         let worker = shop.work(fixture.manager());
-        done(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), ticket).await;
         worker.stop().await;
     })
     .await;
@@ -214,21 +219,19 @@ async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
 #[tokio::test]
 async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold_key(fixture.another_manager(), "order:9001").await;
-        let act = Act::Fail("no stock".into());
-        let outcome = crate::functions::ship_soon(&shop, 9001, "retried".into(), act)
-            .await
-            .unwrap();
+        let action = Action::Fail("no stock".into());
+        let outcome = ship_short_delay(&shop, 9001, "retried".into(), action).await.unwrap();
         let ticket = outcome.ticket().unwrap().to_string();
         guard.release().await.unwrap();
         let worker = shop.work(locks);
-        dead(locks, outcome.ticket().unwrap()).await;
+        until_dead(locks, outcome.ticket().unwrap()).await;
         let is_about = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans).contains(&ticket);
         let told = || Traces::of_process().events(is_about).len();
         // One for the storing, one at least for the attempts before the last, one for the end.
-        eventually("its attempts are told", SOON, async || told() >= 3).await;
+        eventually("its attempts are told", TIMEOUT, async || told() >= 3).await;
         worker.stop().await;
     })
     .await;
