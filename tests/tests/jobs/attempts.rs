@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_runtime::jobs::{FailureReason, Job, JobOutcome, JobState, Outcome, Ticket};
 use lock_runtime::{LockGuard, LockManager, distributed_lock};
 use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, each_backend, eventually};
@@ -12,7 +13,9 @@ use tokio::time::Instant;
 use crate::functions::{
     fail_by_default, ship_from_stock, ship_one_early_attempt, ship_seven_attempts, ship_short_delay,
 };
-use crate::support::{Action, Shop, ShopError, WorkerTask, counts, get_job, hold, hold_key, ms, until_done};
+use crate::support::{
+    Action, Shop, ShopError, WorkerTask, counts, enqueue_with, fail, get_job, hold, hold_key, ms, until_done,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -61,7 +64,7 @@ async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
 #[tokio::test(start_paused = true)]
 async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pauses() {
     for (action, cause) in [
-        (Action::Fail("no stock".into()), FailureReason::Failed),
+        (fail(), FailureReason::Failed),
         (Action::Panic("no stock".into()), FailureReason::Panicked),
     ] {
         let locks = LockManager::in_memory();
@@ -87,20 +90,18 @@ async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pause
 #[tokio::test]
 async fn a_call_whose_body_fails_at_first_is_tried_again_before_later_calls_for_its_key() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let recovers = ship_short_delay(&shop, 7, "recovers".into(), Action::Recover)
             .await
             .unwrap();
         let later = shop.enqueue(7, "later", Action::Succeed).await;
-        let workers = [shop.work(fixture.manager()), shop.work(fixture.another_manager())];
+        let workers = [shop.work(locks), shop.work(fixture.another_manager())];
         guard.release().await.unwrap();
-        until_done(fixture.manager(), later).await;
-        until_done(fixture.manager(), recovers.ticket().unwrap()).await;
+        until_done(locks, later).await;
+        until_done(locks, recovers.ticket().unwrap()).await;
         assert_eq!(shop.started(), ["recovers", "recovers", "recovers", "later"]);
-        for worker in workers {
-            worker.stop().await;
-        }
+        join_all(workers.map(WorkerTask::stop)).await;
     })
     .await;
 }
@@ -108,19 +109,17 @@ async fn a_call_whose_body_fails_at_first_is_tried_again_before_later_calls_for_
 #[tokio::test]
 async fn a_call_whose_body_meets_another_taken_lock_is_tried_again() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let stock = hold_key(fixture.another_manager(), "stock").await;
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = ship_from_stock(&shop, 7).await.unwrap().ticket().unwrap();
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
+        let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_from_stock(&shop, 7)).await;
+        let worker = shop.work(locks);
         eventually("it was tried in vain", TIMEOUT, async || {
-            let job = get_job(fixture.manager(), ticket).await;
+            let job = get_job(locks, ticket).await;
             job.last_error().is_some_and(|error| error.contains("stock"))
         })
         .await;
         stock.release().await.unwrap();
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_eq!(shop.finished(), ["from stock"]);
         worker.stop().await;
     })
@@ -156,7 +155,7 @@ async fn the_pauses_of_calls_that_were_stored_together_differ() {
     let mut tickets = Vec::new();
     for order in 0..8 {
         let guard = hold(&locks, order).await;
-        let outcome = ship_seven_attempts(&shop, order, format!("job {order}"), Action::Fail("no stock".into())).await;
+        let outcome = ship_seven_attempts(&shop, order, format!("job {order}"), fail()).await;
         tickets.push(outcome.unwrap().ticket().unwrap());
         guard.release().await.unwrap();
     }
@@ -251,10 +250,10 @@ async fn a_call_is_dead_after_an_hour_if_all_workers_have_an_invalid_option() {
 #[tokio::test]
 async fn being_woken_too_early_costs_no_attempt() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guard = hold(fixture.another_manager(), 7).await;
         let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         // It has twenty attempts, and each release wakes it.
         for _ in 0..60 {
             if !shop.started().is_empty() {
@@ -265,10 +264,10 @@ async fn being_woken_too_early_costs_no_attempt() {
             guard = hold(fixture.another_manager(), 7).await;
         }
         if shop.started().is_empty() {
-            assert_eq!(get_job(fixture.manager(), ticket).await.attempts_made(), 0);
+            assert_eq!(get_job(locks, ticket).await.attempts_made(), 0);
         }
         guard.release().await.unwrap();
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         worker.stop().await;
     })
     .await;

@@ -13,18 +13,18 @@ const LEASE: Duration = ms(3_000);
 #[tokio::test]
 async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
-        let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
         shop.until_running(1).await;
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
-        let queue = fixture.manager().queue();
+        let queue = locks.queue();
         while let Some(job) = queue.get(ticket).await.unwrap() {
             let stands = (job.state(), job.worker(), job.attempts_made());
             assert_eq!(stands, (JobState::Running, Some("one"), 0));
             tokio::time::sleep(ms(20)).await;
         }
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_eq!(shop.runs("slow"), 1);
         assert_exclusive(&shop);
         one.stop().await;
@@ -36,11 +36,11 @@ async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
-        let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_eq!(shop.runs("busy"), 1);
         assert_exclusive(&shop);
         one.stop().await;
@@ -52,7 +52,7 @@ async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
 #[tokio::test]
 async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::new(fixture.manager());
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
     // On a runtime of its own, of one thread.
@@ -62,8 +62,8 @@ async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
         runtime.unwrap().block_on(busy.run_until(stopped))
     });
     shop.until_started(1).await;
-    let other = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(LEASE));
-    until_done(fixture.manager(), ticket).await;
+    let other = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
+    until_done(locks, ticket).await;
     assert_eq!(shop.runs("busy"), 1);
     assert_exclusive(&shop);
     let _ = stop.send(());

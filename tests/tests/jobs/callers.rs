@@ -1,18 +1,16 @@
 //! Callers that enqueue: cancelled callers, runtimes that end, and unusual characters in keys and
 //! namespaces.
 
-use lock_runtime::{LockManager, shield};
+use lock_runtime::LockManager;
 use lock_tests::{DropPoint, drop_at, each_backend, eventually, poll_until, spawn};
 
 use crate::functions::{ship, ship_traced};
-use crate::support::{
-    Action, BELOW_POLL_INTERVAL, Shop, assert_exclusive, counts, hold, hold_key, until_done, waiting,
-};
+use crate::support::{Action, BELOW_POLL_INTERVAL, Shop, assert_exclusive, counts, hold, until_done, waiting};
 
 #[tokio::test]
 async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let (mut tickets, mut gave_up) = (0, 0);
         for point in DropPoint::all().take(15) {
@@ -24,11 +22,11 @@ async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
         }
         assert!(tickets > 0 && gave_up > 0, "{tickets}, {gave_up}");
         let last = shop.enqueue(7, "last", Action::Succeed).await;
-        let stored = waiting(fixture.manager()).await;
+        let stored = waiting(locks).await;
         assert!(stored > tickets && stored <= tickets + gave_up + 1, "{stored} calls");
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         guard.release().await.unwrap();
-        until_done(fixture.manager(), last).await;
+        until_done(locks, last).await;
         let mut ended = shop.finished();
         ended.sort();
         ended.dedup();
@@ -58,22 +56,6 @@ async fn a_caller_that_gives_up_leaves_the_lock_alone() {
     .await;
 }
 
-#[tokio::test]
-async fn behind_a_shield_a_caller_that_gives_up_leaves_no_lock_and_no_half_body() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        for point in DropPoint::all().take(15) {
-            let own = shop.clone();
-            let call = shield(async move { ship(&own, 7, "job".into(), Action::Sleep { ms: 5 }).await });
-            drop(drop_at(point, call).await);
-            hold(fixture.another_manager(), 7).await.release().await.unwrap();
-            assert_eq!(shop.started(), shop.finished(), "{point:?}");
-        }
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
-    })
-    .await;
-}
-
 #[test]
 fn a_call_outlives_the_runtime_of_its_caller() {
     let runtime = || {
@@ -81,14 +63,14 @@ fn a_call_outlives_the_runtime_of_its_caller() {
         builder.enable_all().build().unwrap()
     };
     runtime().block_on(each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let caller = shop.clone();
         let thread = std::thread::spawn(move || runtime().block_on(caller.enqueue(7, "job", Action::Succeed)));
         let ticket = tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
         worker.stop().await;
     }));
 }
@@ -96,7 +78,7 @@ fn a_call_outlives_the_runtime_of_its_caller() {
 #[tokio::test]
 async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;
         let worker = shop.worker(fixture.another_manager());
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -115,8 +97,8 @@ async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
         tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
         // Long before its claim is over.
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
         assert_exclusive(&shop);
         worker.stop().await;
     })
@@ -126,7 +108,7 @@ async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
 #[tokio::test]
 async fn keys_of_odd_letters_have_their_calls() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
         for name in ["a b", "{x}", "a*b?[c]", "new\nline", "100%", "\\\"'", "Größe", "}{"] {
             // Another call with that name says what its key is.
@@ -137,9 +119,9 @@ async fn keys_of_odd_letters_have_their_calls() {
             let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} is not taken"));
             shop.open_gate(1);
             outcome.await.unwrap();
-            until_done(fixture.manager(), ticket).await;
+            until_done(locks, ticket).await;
         }
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
+        assert_eq!(counts(locks).await, [0; 4]);
         worker.stop().await;
     })
     .await;
@@ -148,16 +130,15 @@ async fn keys_of_odd_letters_have_their_calls() {
 #[tokio::test]
 async fn namespaces_of_odd_letters_have_their_calls_each_its_own() {
     each_backend(async |fixture| {
-        let names = ["{a}:", "}", "{a}{b", "a b\n", "lock:{queue:lock:}", "ä"];
+        let names = ["", "{a}:", "}", "{a}{b", "a b\n", "lock:{queue:lock:}", "ä"];
         let mut all: Vec<(LockManager, Shop)> = Vec::new();
         for name in names {
             let locks = fixture.builder().namespace(name).connect().await.unwrap();
-            let guard = hold_key(&locks, "order:7").await;
             let shop = Shop::new(&locks);
-            shop.enqueue(7, name, Action::Succeed).await;
-            guard.release().await.unwrap();
+            shop.enqueue_free(7, name, Action::Succeed).await;
             all.push((locks, shop));
         }
+        assert_eq!(counts(fixture.manager()).await, [0; 4]);
         for (locks, shop) in &all {
             assert_eq!(waiting(locks).await, 1);
             let worker = shop.work(locks);

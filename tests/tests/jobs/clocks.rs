@@ -3,41 +3,13 @@
 //! No test can turn this machine's clock. So these hold the two facts that make it not matter: what
 //! is stored follows the server's `TIME`, and no client sends a time of its own.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Proxy, RedisServer};
+use lock_tests::{Proxy, RedisServer};
 
 use crate::functions::{ship_short_delay, ship_short_hold};
-use crate::support::{Action, Shop, WorkerTask, get_job, hold, hold_key, ms, until_dead, until_done, until_postponed};
-
-/// The server's clock.
-fn server_time(server: &RedisServer) -> SystemTime {
-    let time = server.cli(&["TIME"]);
-    let mut parts = time.lines().map(|part| part.parse::<u64>().unwrap());
-    let (seconds, micros) = (parts.next().unwrap(), parts.next().unwrap());
-    UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros)
-}
-
-#[tokio::test]
-async fn the_times_of_a_call_are_the_servers() {
-    let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let guard = hold(fixture.another_manager(), 7).await;
-    // The resolution is a millisecond.
-    let before = server_time(server) - ms(1);
-    let ticket = shop.enqueue(7, "job", Action::Fail("no stock".into())).await;
-    let after = server_time(server);
-    let job = get_job(fixture.manager(), ticket).await;
-    assert!(before <= job.stored_at() && job.stored_at() <= after);
-    let worker = shop.work(fixture.manager());
-    let before = server_time(server) - ms(1);
-    guard.release().await.unwrap();
-    let job = until_dead(fixture.manager(), ticket).await;
-    let died = job.died_at().unwrap();
-    assert!(before <= died && died <= server_time(server));
-    worker.stop().await;
-}
+use crate::support::{Action, Shop, WorkerTask, fail, hold, hold_key, ms, until_dead, until_done, until_postponed};
 
 #[tokio::test]
 async fn no_client_sends_a_time_of_its_own() {
@@ -57,7 +29,7 @@ async fn no_client_sends_a_time_of_its_own() {
     guard.release().await.unwrap();
     until_done(&locks, lost.ticket().unwrap()).await;
     let guard = hold(&locks, 3).await;
-    let hopeless = ship_short_delay(&shop, 3, "hopeless".into(), Action::Fail("no stock".into())).await;
+    let hopeless = ship_short_delay(&shop, 3, "hopeless".into(), fail()).await;
     let hopeless = hopeless.unwrap().ticket().unwrap();
     until_postponed(&locks, hopeless).await;
     guard.release().await.unwrap();

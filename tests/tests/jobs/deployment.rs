@@ -1,203 +1,107 @@
 //! Jobs enqueued by another version of the application, with changed arguments or removed or
 //! renamed functions. The tests write those jobs directly into Redis.
 
-use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobState, Ticket};
 use lock_tests::{Fixture, TIMEOUT, eventually};
-use serde_json::{Value, json};
 
 use crate::functions::ship_parcels;
-use crate::payload::{PAYLOADS, payload};
-use crate::support::{Action, Shop, get_job, hold, until_dead, until_done};
+use crate::payload::PAYLOADS;
+use crate::support::{Action, Shop, get_job, hold, ticket_of, until_dead, until_done};
 
-/// A call whose lock is free, with the payload that another version would have stored.
-async fn from_another_version(fixture: &Fixture, shop: &Shop, change: impl FnOnce(&mut Value)) -> Ticket {
-    let server = fixture.server().unwrap();
+/// Enqueues a job, and replaces `from` by `to` in its payload on the server, as if another version
+/// had enqueued it. Returns the ticket and the original payload.
+async fn enqueue_changed(fixture: &Fixture, shop: &Shop, from: &str, to: &str) -> (Ticket, String) {
     let guard = hold(fixture.another_manager(), 7).await;
-    let outcome = ship_parcels(shop, 7, 2, "here".into(), Some(", with a note".into()))
-        .await
-        .unwrap();
-    let ticket = outcome.ticket().unwrap();
-    let mut changed = payload(server, ticket);
-    change(&mut changed);
-    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &changed.to_string()]);
+    let ticket = ticket_of(ship_parcels(shop, 7, 2, "here".into(), Some("!".into())).await);
+    let original = fixture.server().unwrap().cli(&["HGET", PAYLOADS, &ticket.to_string()]);
+    assert!(original.contains(from), "{from} is not in {original}");
+    set_payload(fixture, ticket, &original.replace(from, to));
     guard.release().await.unwrap();
-    ticket
+    (ticket, original)
 }
 
-fn arguments(payload: &mut Value) -> &mut serde_json::Map<String, Value> {
-    payload["arguments"].as_object_mut().unwrap()
+fn set_payload(fixture: &Fixture, ticket: Ticket, payload: &str) {
+    let server = fixture.server().unwrap();
+    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), payload]);
 }
 
-/// What the body makes of the call of another version.
-async fn ran_as(change: impl FnOnce(&mut Value)) -> String {
-    let fixture = Fixture::redis().await;
-    let shop = Shop::new(fixture.manager());
-    let ticket = from_another_version(&fixture, &shop, change).await;
-    let worker = shop.work(fixture.manager());
-    until_done(fixture.manager(), ticket).await;
-    worker.stop().await;
-    shop.finished().remove(0)
-}
-
-/// Why the call of another version waits for a worker that knows it: the cause, and the error. That
-/// costs no attempt, and a later call for its key waits behind it until it is mended.
-async fn reason_unsupported(change: impl FnOnce(&mut Value)) -> (FailureReason, String) {
+#[tokio::test]
+async fn job_of_compatible_version_runs() {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-    let mut original = Value::Null;
-    let ticket = from_another_version(&fixture, &shop, |payload| {
-        original = payload.clone();
-        change(payload);
-    });
-    let ticket = ticket.await;
-    let later = shop.enqueue_free(7, "later", Action::Succeed).await;
-    let worker = shop.work(locks);
-    unsupported(locks, ticket).await;
-    let job = get_job(locks, ticket).await;
-    assert_eq!(job.attempts_made(), 0);
-    assert_eq!(
-        (shop.started(), get_job(locks, later).await.attempts_made()),
-        (Vec::new(), 0)
-    );
-    // A worker of the version that stored it.
-    let payload = original.to_string();
-    let server = fixture.server().unwrap();
-    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &payload]);
-    let knows = shop.work(fixture.another_manager());
-    until_done(locks, later).await;
-    assert_eq!(shop.finished(), ["2 parcels to here, with a note", "later"]);
-    worker.stop().await;
-    knows.stop().await;
-    (job.cause().unwrap(), job.last_error().unwrap().to_owned())
-}
-
-async fn unsupported(locks: &LockManager, ticket: Ticket) {
-    eventually("a worker has left it to others", TIMEOUT, async || {
-        get_job(locks, ticket).await.state() == JobState::Unsupported
-    })
-    .await;
-}
-
-async fn later_calls_for_its_key_run(locks: &LockManager, shop: &Shop) {
-    let ticket = shop.enqueue_free(7, "later", Action::Succeed).await;
-    until_done(locks, ticket).await;
+    for (from, to, ran_as) in [
+        // A missing argument gets its default, or `None`. An unknown argument is ignored.
+        (r#""parcels":"#, r#""removed":"#, "0 parcels to here!"),
+        (r#""note":"!""#, r#""removed":{"a":[1]}"#, "2 parcels to here"),
+        (r#""address":"#, r#""destination":"#, "2 parcels to here!"),
+        (
+            "jobs::functions::ship_parcels",
+            "shop::old::ship_parcels",
+            "2 parcels to here!",
+        ),
+        ("jobs::functions::ship_parcels", "shop::send", "2 parcels to here!"),
+    ] {
+        let (ticket, _) = enqueue_changed(&fixture, &shop, from, to).await;
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
+        worker.stop().await;
+        assert_eq!(shop.finished().last().unwrap(), ran_as, "{to}");
+    }
 }
 
 #[tokio::test]
-async fn a_call_of_this_version_runs_as_it_is() {
-    assert_eq!(ran_as(|_| {}).await, "2 parcels to here, with a note");
-}
-
-#[tokio::test]
-async fn a_parameter_that_was_added_with_a_default_has_it() {
-    let ran = ran_as(|payload| {
-        arguments(payload).remove("parcels").unwrap();
-    });
-    assert_eq!(ran.await, "0 parcels to here, with a note");
-}
-
-#[tokio::test]
-async fn an_option_that_was_added_is_none() {
-    let ran = ran_as(|payload| {
-        arguments(payload).remove("note").unwrap();
-    });
-    assert_eq!(ran.await, "2 parcels to here");
-}
-
-#[tokio::test]
-async fn an_argument_whose_parameter_was_removed_is_passed_over() {
-    let ran = ran_as(|payload| {
-        arguments(payload).insert("colour".into(), json!({ "of": ["the", "wrapping"] }));
-    });
-    assert_eq!(ran.await, "2 parcels to here, with a note");
-}
-
-#[tokio::test]
-async fn a_parameter_that_was_renamed_with_an_alias_has_the_argument_of_the_old_name() {
-    let ran = ran_as(|payload| {
-        let address = arguments(payload).remove("address").unwrap();
-        arguments(payload).insert("destination".into(), address);
-    });
-    assert_eq!(ran.await, "2 parcels to here, with a note");
-}
-
-#[tokio::test]
-async fn a_call_with_an_argument_of_another_name_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = reason_unsupported(|payload| {
-        let address = arguments(payload).remove("address").unwrap();
-        arguments(payload).insert("where_to".into(), address);
-    })
-    .await;
-    assert_eq!(cause, FailureReason::Unreadable);
-    assert!(error.contains("address"), "{error}");
-}
-
-#[tokio::test]
-async fn a_call_with_an_argument_of_another_type_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = reason_unsupported(|payload| {
-        arguments(payload).insert("parcels".into(), json!("a few"));
-    })
-    .await;
-    assert_eq!(cause, FailureReason::Unreadable);
-    assert!(error.contains("parcels"), "{error}");
-}
-
-#[tokio::test]
-async fn a_call_of_an_unknown_function_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = reason_unsupported(|payload| payload["function"] = json!("shop::old::ship")).await;
-    assert_eq!(cause, FailureReason::UnknownFunction);
-    assert!(error.contains("shop::old::ship"), "{error}");
-}
-
-#[tokio::test]
-async fn a_call_in_a_format_to_come_is_left_to_a_worker_that_knows_it() {
-    let (cause, error) = reason_unsupported(|payload| payload["version"] = json!(999)).await;
-    assert_eq!(cause, FailureReason::Unreadable);
-    assert!(error.contains("999"), "{error}");
-}
-
-#[tokio::test]
-async fn a_payload_that_is_no_json_is_a_dead_letter_that_can_be_looked_at() {
+async fn job_of_incompatible_version_waits_for_another_worker() {
+    use FailureReason::{UnknownFunction, Unreadable};
     let fixture = Fixture::redis().await;
-    let shop = Shop::new(fixture.manager());
-    let ticket = from_another_version(&fixture, &shop, |_| {}).await;
-    let server = fixture.server().unwrap();
-    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), "not { json"]);
-    let worker = shop.work(fixture.manager());
-    let job = until_dead(fixture.manager(), ticket).await;
+    let locks = fixture.manager();
+    for (from, to, cause, named) in [
+        (r#""address":"#, r#""where_to":"#, Unreadable, "address"),
+        (r#""parcels":2"#, r#""parcels":"a few""#, Unreadable, "parcels"),
+        (r#""version":1"#, r#""version":999"#, Unreadable, "999"),
+        (
+            "jobs::functions::ship_parcels",
+            "shop::gone",
+            UnknownFunction,
+            "shop::gone",
+        ),
+    ] {
+        let shop = Shop::new(locks);
+        let (ticket, original) = enqueue_changed(&fixture, &shop, from, to).await;
+        let later = shop.enqueue_free(7, "later", Action::Succeed).await;
+        let worker = shop.work(locks);
+        let is_unsupported = async || get_job(locks, ticket).await.state() == JobState::Unsupported;
+        eventually("the job is unsupported", TIMEOUT, is_unsupported).await;
+        let job = get_job(locks, ticket).await;
+        assert_eq!((job.cause(), job.attempts_made()), (Some(cause), 0), "{to}");
+        assert!(job.last_error().unwrap().contains(named), "{job:?}");
+        assert_eq!(get_job(locks, later).await.attempts_made(), 0);
+        assert_eq!(shop.started(), [""; 0]);
+
+        // With the original payload, a new worker stands in for one of the other version.
+        set_payload(&fixture, ticket, &original);
+        let other = shop.work(fixture.another_manager());
+        until_done(locks, later).await;
+        assert_eq!(shop.finished(), ["2 parcels to here!", "later"]);
+        worker.stop().await;
+        other.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn corrupt_payload_is_dead_letter_until_repaired_and_retried() {
+    let fixture = Fixture::redis().await;
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let (ticket, repaired) = enqueue_changed(&fixture, &shop, "", "").await;
+    set_payload(&fixture, ticket, "not { json");
+    let worker = shop.work(locks);
+    let job = until_dead(locks, ticket).await;
     assert_eq!(job.cause(), Some(FailureReason::Unreadable));
     assert_eq!((job.function(), job.arguments()), (None, "not { json"));
-    later_calls_for_its_key_run(fixture.manager(), &shop).await;
-    worker.stop().await;
-}
+    until_done(locks, shop.enqueue_free(7, "later", Action::Succeed).await).await;
 
-#[tokio::test]
-async fn a_dead_letter_that_was_mended_runs_when_it_is_retried() {
-    let fixture = Fixture::redis().await;
-    let shop = Shop::new(fixture.manager());
-    let mut mended = Value::Null;
-    let ticket = from_another_version(&fixture, &shop, |payload| {
-        arguments(payload).insert("address".into(), json!("there"));
-        mended = payload.take();
-    })
-    .await;
-    let worker = shop.work(fixture.manager());
-    until_dead(fixture.manager(), ticket).await;
-    let server = fixture.server().unwrap();
-    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &mended.to_string()]);
-    assert!(fixture.manager().queue().retry(ticket).await.unwrap());
-    until_done(fixture.manager(), ticket).await;
-    assert_eq!(shop.finished(), ["2 parcels to there, with a note"]);
+    set_payload(&fixture, ticket, &repaired);
+    assert!(locks.queue().retry(ticket).await.unwrap());
+    until_done(locks, ticket).await;
+    assert_eq!(shop.finished(), ["later", "2 parcels to here!"]);
     worker.stop().await;
-}
-
-#[tokio::test]
-async fn a_function_runs_the_calls_that_were_stored_under_its_former_paths() {
-    for former in ["shop::old::ship_parcels", "shop::send"] {
-        assert_eq!(
-            ran_as(|payload| payload["function"] = json!(former)).await,
-            "2 parcels to here, with a note"
-        );
-    }
 }

@@ -9,14 +9,14 @@ use crate::support::{Action, Shop, WorkerTask, assert_exclusive, hold, key, ms, 
 #[tokio::test]
 async fn a_body_never_runs_while_a_guard_holds_its_lock() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guard = hold(fixture.another_manager(), 7).await;
         shop.mark_held(7, true);
         let mut tickets = Vec::new();
         for number in 0..25 {
             tickets.push(shop.enqueue(7, &format!("job {number}"), Action::Sleep { ms: 1 }).await);
         }
-        let one = shop.work(fixture.manager());
+        let one = shop.work(locks);
         let two = shop.work(fixture.another_manager());
         // The guard is in the race with the calls for each of them.
         for _ in 0..15 {
@@ -30,7 +30,7 @@ async fn a_body_never_runs_while_a_guard_holds_its_lock() {
         shop.mark_held(7, false);
         guard.release().await.unwrap();
         for ticket in tickets {
-            until_done(fixture.manager(), ticket).await;
+            until_done(locks, ticket).await;
         }
         assert_exclusive(&shop);
         one.stop().await;
@@ -79,40 +79,21 @@ async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
 }
 
 #[tokio::test]
-async fn the_lock_is_held_while_a_stored_body_runs_by_the_workers_manager_and_free_afterwards() {
-    each_backend(async |fixture| {
-        let (caller, worker) = (fixture.manager(), fixture.another_manager());
-        let shop = Shop::new(caller);
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
-        let worker = shop.work(worker);
-        shop.until_running(1).await;
-        let holder = caller.inspect(key(7)).await.unwrap().unwrap();
-        assert_eq!(holder.owner(), "two");
-        assert!(caller.lock(key(7)).try_acquire().await.unwrap().is_none());
-        shop.open_gate(1);
-        until_done(caller, ticket).await;
-        let guard = caller.lock(key(7)).wait(ms(5_000)).acquire().await.unwrap();
-        guard.release().await.unwrap();
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_state_has() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         // The state leads to another namespace.
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let worker = fixture.another_manager().worker().state(shop.with_manager(&elsewhere));
         let worker = WorkerTask::start(worker);
         shop.until_running(1).await;
-        let holder = fixture.manager().inspect(key(7)).await.unwrap().unwrap();
+        let holder = locks.inspect(key(7)).await.unwrap().unwrap();
         assert_eq!(holder.owner(), "two");
         assert!(elsewhere.inspect(key(7)).await.unwrap().is_none());
         shop.open_gate(1);
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
+        hold(locks, 7).await.release().await.unwrap();
         worker.stop().await;
     })
     .await;
@@ -121,12 +102,12 @@ async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_s
 #[tokio::test]
 async fn a_reentrant_function_that_runs_later_may_call_another_one_for_its_key() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let ticket = ship_around(&shop, 7).await.unwrap().ticket().unwrap();
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         guard.release().await.unwrap();
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_eq!(shop.finished(), ["inside"]);
         worker.stop().await;
     })

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::JobOutcome;
 use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, eventually, eventually_blocking};
@@ -19,7 +20,7 @@ async fn a_worker_stops_in_time_though_its_server_hangs() {
     let shop = Shop::new(fixture.manager());
     let worker = shop.worker(fixture.manager()).grace(ms(500));
     let worker = WorkerTask::start(worker);
-    let ticket = shop.enqueue_retrying_free(7, "job", Action::Gate).await;
+    let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
     shop.until_running(1).await;
     server.pause();
     shop.open_gate(1);
@@ -69,9 +70,7 @@ async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_
     assert_exclusive(&shop);
     let [due, delayed, running, _] = counts(&one).await;
     assert_eq!((due, delayed, running), (0, 0, 0));
-    for worker in workers {
-        worker.stop().await;
-    }
+    join_all(workers.map(WorkerTask::stop)).await;
 }
 
 #[test]
@@ -116,7 +115,7 @@ async fn a_worker_that_was_cut_off_before_the_body_does_not_run_what_another_one
     let cut_off = LockManager::connect(&proxy.url()).await.unwrap();
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&direct);
-    let ticket = shop.enqueue_retrying_free(7, "job", Action::Succeed).await;
+    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
     eventually("its time has come", TIMEOUT, async || counts(&direct).await[0] == 1).await;
     // It claims the call, and asks for the lock; that does not arrive until it has lost its claim.
     proxy.freeze_before_the(1, "lock:order:7");

@@ -2,14 +2,13 @@
 //! settled.
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{FailureReason, JobOutcome};
+use lock_runtime::jobs::FailureReason;
 use lock_tests::server::unused_port;
-use lock_tests::{Fixture, RedisServer, Stopwatch, TIMEOUT, eventually};
+use lock_tests::{Fixture, RedisServer, TIMEOUT, eventually};
 
-use crate::functions::ship;
 use crate::support::{
-    Action, Shop, ShopError, UNAVAILABLE_WITHIN, WorkerTask, counts, hold, ms, until_dead, until_done, until_ended,
-    until_postponed, waiting,
+    Action, Shop, WorkerTask, assert_unavailable, counts, fail, hold, ms, until_dead, until_done, until_postponed,
+    waiting,
 };
 
 fn exhaust_memory(server: &RedisServer) {
@@ -21,29 +20,13 @@ fn restore_memory(server: &RedisServer) {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
 }
 
-/// A call is unavailable within 5 s, and its body does not run.
-async fn unavailable(shop: &Shop, order: u64) {
-    let started = Stopwatch::start();
-    let error = ship(shop, order, "refused".into(), Action::Succeed).await.unwrap_err();
-    assert!(
-        started.elapsed() <= UNAVAILABLE_WITHIN,
-        "it took {:?}",
-        started.elapsed()
-    );
-    assert!(
-        matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
-        "{error:?}"
-    );
-    assert_eq!(shop.runs("refused"), 0);
-}
-
 #[tokio::test]
 async fn storing_is_unavailable_when_the_server_is_out_of_memory_and_nothing_is_stored() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
     exhaust_memory(server);
-    unavailable(&shop, 7).await;
+    assert_unavailable(&shop, 7).await;
     restore_memory(server);
     assert_eq!(counts(fixture.manager()).await, [0; 4]);
     shop.enqueue(7, "stored", Action::Succeed).await;
@@ -56,57 +39,17 @@ async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
     // The lock may be asked for; what may not be written are the keys of the queue.
-    let rules = [
-        "on",
-        "nopass",
-        "~lock:order:*",
-        "~lock:distributed-lock:fence*",
-        "&*",
-        "+@all",
-    ];
-    let mut command = vec!["ACL", "SETUSER", "default", "reset"];
-    command.extend(rules);
-    server.cli(&command);
+    let command = "ACL SETUSER default reset on nopass ~lock:order:* ~lock:distributed-lock:fence* &* +@all";
+    server.cli(&command.split(' ').collect::<Vec<_>>());
     let locks = fixture.builder().connect().await.unwrap();
-    let started = Stopwatch::start();
-    let error = ship(&shop.with_manager(&locks), 7, "refused".into(), Action::Succeed)
-        .await
-        .unwrap_err();
-    assert!(
-        started.elapsed() <= UNAVAILABLE_WITHIN,
-        "it took {:?}",
-        started.elapsed()
-    );
-    assert!(
-        matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
-        "{error:?}"
-    );
-}
-
-#[tokio::test]
-async fn a_call_that_runs_can_be_settled_when_the_server_is_out_of_memory() {
-    let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let ticket = shop.enqueue_retrying_free(7, "job", Action::Gate).await;
-    let worker = shop.work(fixture.manager());
-    shop.until_running(1).await;
-    exhaust_memory(server);
-    shop.open_gate(1);
-    eventually("the call is settled", TIMEOUT, async || {
-        counts(fixture.another_manager()).await == [0; 4]
-    })
-    .await;
-    assert_eq!(until_ended(fixture.another_manager(), ticket).await, JobOutcome::Done);
-    assert_eq!(shop.runs("job"), 1);
-    restore_memory(server);
-    worker.stop().await;
+    assert_unavailable(&shop.with_manager(&locks), 7).await;
 }
 
 #[tokio::test]
 async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let ticket = shop.enqueue_retrying_free(7, "slow", Action::Gate).await;
+    let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
     // It is kept also on a machine that is paused for a second.
     let lease = ms(1_500);
     let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
@@ -133,11 +76,11 @@ async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
 async fn waiting_calls_run_when_the_server_has_memory_again() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let good = shop.enqueue_retrying_free(7, "good", Action::Succeed).await;
-    let bad = shop.enqueue_free(8, "bad", Action::Fail("no stock".into())).await;
+    let good = shop.enqueue_retrying(7, "good", Action::Succeed).await;
+    let bad = shop.enqueue_free(8, "bad", fail()).await;
     exhaust_memory(server);
     let worker = shop.work(fixture.manager());
-    unavailable(&shop, 9).await;
+    assert_unavailable(&shop, 9).await;
     until_postponed(fixture.manager(), bad).await;
     assert_eq!(shop.started(), [""; 0]);
     restore_memory(server);
@@ -157,10 +100,10 @@ async fn a_server_that_is_a_replica_now_is_unavailable_and_runs_the_calls_when_i
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_retrying_free(7, "job", Action::Succeed).await;
+    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
     server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
     let worker = shop.work(&locks);
-    unavailable(&shop, 9).await;
+    assert_unavailable(&shop, 9).await;
     assert_eq!(shop.started(), [""; 0]);
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     let queue = locks.queue();

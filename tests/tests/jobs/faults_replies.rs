@@ -7,10 +7,10 @@ use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobOutcome, JobState, Ticket};
 use lock_tests::{Proxy, RedisServer, Stopwatch, TIMEOUT, eventually, spawn};
 
-use crate::functions::{ship, ship_many_attempts, ship_short_delay};
+use crate::functions::{ship_many_attempts, ship_short_delay};
 use crate::support::{
-    Action, Shop, ShopError, UNAVAILABLE_WITHIN, WorkerTask, assert_exclusive, counts, hold, ms, promptly, until_dead,
-    until_ended, waiting,
+    Action, Shop, UNAVAILABLE_WITHIN, WorkerTask, assert_exclusive, assert_unavailable, counts, fail, hold, ms,
+    ticket_of, unknown_ticket, until_dead, until_ended, waiting,
 };
 
 /// How many lives are lived side by side.
@@ -40,13 +40,10 @@ impl Clients {
     /// Everything that an operator does, once: from now on the server knows all scripts, and a
     /// reply that is lost is one to something that was done.
     async fn warm_up(&self) {
-        let (queue, nobody) = (
-            self.direct.queue(),
-            "3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a".parse().unwrap(),
-        );
-        assert!(queue.get(nobody).await.unwrap().is_none());
-        assert_eq!(queue.cancel(nobody).await.unwrap(), Cancellation::NotFound);
-        assert!(!queue.retry(nobody).await.unwrap());
+        let (queue, unknown) = (self.direct.queue(), unknown_ticket());
+        assert!(queue.get(unknown).await.unwrap().is_none());
+        assert_eq!(queue.cancel(unknown).await.unwrap(), Cancellation::NotFound);
+        assert!(!queue.retry(unknown).await.unwrap());
         assert_eq!(queue.purge(Duration::from_secs(3600)).await.unwrap(), 0);
         queue.list(JobState::Dead, 0, 1).await.unwrap();
     }
@@ -54,8 +51,8 @@ impl Clients {
 
 /// A call is stored, waits, runs to this end; all of it by a way on which the reply to the request
 /// of this number is lost (if there are so many). Gives how many requests there were.
-async fn life(server: &RedisServer, number: usize, action: Action, good: bool) -> usize {
-    let namespace = format!("life-{number}-{good}:");
+async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: bool) -> usize {
+    let namespace = format!("job-{number}-{succeeds}:");
     let clients = Clients::to(server, &namespace).await;
     let shop = Shop::new(&clients.proxied);
     let guard = hold(&clients.direct, 7).await;
@@ -63,63 +60,61 @@ async fn life(server: &RedisServer, number: usize, action: Action, good: bool) -
         clients.proxy.lose_reply_to_the(number, &namespace);
     }
     let started = Stopwatch::start();
-    let outcome = if good {
+    let outcome = if succeeds {
         ship_many_attempts(&shop, 7, "job".into(), action).await
     } else {
         ship_short_delay(&shop, 7, "job".into(), action).await
     };
     assert!(
         started.elapsed() <= UNAVAILABLE_WITHIN,
-        "{namespace}: storing took {:?}",
-        started.elapsed()
+        "{namespace}: the enqueue was slow"
     );
-    let ticket = outcome
-        .unwrap_or_else(|error| panic!("{namespace}: {error}"))
-        .ticket()
-        .unwrap();
+    let ticket = ticket_of(outcome.map_err(|error| format!("{namespace}: {error}")));
     assert_eq!(waiting(&clients.direct).await, 1, "{namespace}");
     // Its claims last for longer than this test waits: a lost reply must not cost one.
     let worker = shop.work(&clients.proxied);
     guard.release().await.unwrap();
     let end = until_ended(&clients.direct, ticket).await;
-    if good {
+    if succeeds {
         assert_eq!(end, JobOutcome::Done, "{namespace}");
     } else {
         assert!(matches!(end, JobOutcome::Dead { .. }), "{namespace}: {end:?}");
     }
     // Nobody was killed. One that fails has three attempts.
-    assert_eq!(shop.runs("job"), if good { 1 } else { 3 }, "{namespace}");
+    assert_eq!(shop.runs("job"), if succeeds { 1 } else { 3 }, "{namespace}");
     worker.stop().await;
     assert_eq!(
         counts(&clients.direct).await,
-        [0, 0, 0, u64::from(!good)],
+        [0, 0, 0, u64::from(!succeeds)],
         "{namespace}"
     );
     assert_exclusive(&shop);
     clients.proxy.requests_with(&namespace)
 }
 
-async fn lives(action: Action, good: bool) {
+async fn lose_each_reply(action: Action, succeeds: bool) {
     let server = RedisServer::start();
     // The first life also loads the scripts, which the lives below find on the server.
-    life(&server, 0, action.clone(), good).await;
-    let requests = life(&server, usize::MAX, action.clone(), good).await;
+    run_job(&server, 0, action.clone(), succeeds).await;
+    let requests = run_job(&server, usize::MAX, action.clone(), succeeds).await;
     assert!((4..50).contains(&requests), "{requests} requests in the life of a call");
     let numbers: Vec<usize> = (1..=requests).collect();
     for some in numbers.chunks(CONCURRENT_RUNS) {
-        let lives = some.iter().map(|number| life(&server, *number, action.clone(), good));
-        futures_util::future::join_all(lives).await;
+        let runs = some
+            .iter()
+            .map(|number| run_job(&server, *number, action.clone(), succeeds));
+        futures_util::future::join_all(runs).await;
     }
 }
 
 #[tokio::test]
 async fn a_call_is_stored_once_and_runs_once_whichever_reply_of_its_life_is_lost() {
-    lives(Action::Sleep { ms: 5 }, true).await;
+    lose_each_reply(Action::Sleep { ms: 5 }, true).await;
 }
 
 #[tokio::test]
 async fn a_call_is_one_dead_letter_whichever_reply_of_its_life_is_lost() {
-    lives(Action::Fail("no stock".into()), false).await;
+    lose_each_reply(fail(), false).await;
 }
 
 #[tokio::test]
@@ -145,7 +140,7 @@ async fn with_dead_letters(server: &RedisServer) -> (Clients, Shop, Vec<Ticket>)
     let worker = shop.work(&clients.direct);
     let mut tickets = Vec::new();
     for order in 0..3 {
-        let ticket = shop.enqueue_free(order, "bad", Action::Fail("no stock".into())).await;
+        let ticket = shop.enqueue_free(order, "bad", fail()).await;
         until_dead(&clients.direct, ticket).await;
         tickets.push(ticket);
     }
@@ -180,7 +175,7 @@ async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
     assert_eq!(counts(&clients.direct).await[3], 2);
     let worker = shop.work(&clients.direct);
     until_dead(&clients.direct, tickets[0]).await;
-    promptly("it ran again", shop.until_started(4)).await;
+    shop.until_started(4).await;
     worker.stop().await;
     assert_eq!(shop.started().len(), 4);
 }
@@ -253,17 +248,7 @@ async fn storing_that_is_never_answered_is_unavailable_within_5_s() {
     let _held = hold(&clients.direct, 7).await;
     // The refusal is answered, the storing is not.
     clients.proxy.freeze_after_the(1, "{queue:");
-    let started = Stopwatch::start();
-    let error = ship(&shop, 7, "job".into(), Action::Succeed).await.unwrap_err();
-    assert!(
-        started.elapsed() <= UNAVAILABLE_WITHIN,
-        "it took {:?}",
-        started.elapsed()
-    );
-    assert!(
-        matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
-        "{error:?}"
-    );
+    assert_unavailable(&shop, 7).await;
     clients.proxy.thaw();
     clients.proxy.cut();
     // Whether it is stored is not known to the caller; if it is, it is so once.

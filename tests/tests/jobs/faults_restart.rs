@@ -4,7 +4,7 @@ use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, Ticket};
 use lock_tests::{RedisServer, TIMEOUT, eventually};
 
-use crate::support::{Action, Shop, assert_exclusive, counts, hold, key, until_dead, until_done, until_ended};
+use crate::support::{Action, Shop, assert_exclusive, counts, fail, hold, key, until_dead, until_done, until_ended};
 
 /// A server that loses nothing that it has answered.
 fn durable() -> RedisServer {
@@ -35,7 +35,7 @@ async fn nothing_stored_is_lost_by_a_restart_with_an_append_only_file() {
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
-    let bad = shop.enqueue_free(9, "bad", Action::Fail("no stock".into())).await;
+    let bad = shop.enqueue_free(9, "bad", fail()).await;
     until_dead(&locks, bad).await;
     worker.stop().await;
     let mut tickets = Vec::new();
@@ -87,12 +87,10 @@ async fn calls_go_on_in_their_order_when_the_server_restarts_under_a_worker() {
     let shop = Shop::new(&locks);
     let mut tickets = Vec::new();
     for order in 0..3 {
-        let guard = hold(&locks, order).await;
         for number in 0..10 {
             let name = format!("{order}: {number}");
             tickets.push(shop.enqueue_retrying(order, &name, Action::Sleep { ms: 15 }).await);
         }
-        guard.release().await.unwrap();
     }
     let worker = shop.work(&locks);
     for started in [4, 14] {
@@ -122,7 +120,7 @@ async fn a_call_that_ran_through_a_restart_is_settled_and_runs_once() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_retrying_free(7, "job", Action::Gate).await;
+    let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
     let worker = shop.work(&locks);
     shop.until_running(1).await;
     server.restart();
@@ -143,7 +141,7 @@ async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everythi
     server.restart();
     connected(&locks).await;
     assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
-    let ticket = shop.enqueue_retrying_free(7, "comes", Action::Succeed).await;
+    let ticket = shop.enqueue_retrying(7, "comes", Action::Succeed).await;
     until_done_despite_outage(&locks, ticket).await;
     assert_eq!(shop.started(), ["comes"]);
     worker.stop().await;
@@ -157,7 +155,7 @@ async fn scripts_that_the_server_forgot_are_sent_again() {
     let worker = shop.work(&locks);
     for round in 0..4 {
         server.cli(&["SCRIPT", "FLUSH"]);
-        let action = [Action::Succeed, Action::Fail("no stock".into())][round % 2].clone();
+        let action = [Action::Succeed, fail()][round % 2].clone();
         let ticket = shop.enqueue_free(7, "job", action).await;
         server.cli(&["SCRIPT", "FLUSH"]);
         until_ended(&locks, ticket).await;

@@ -6,51 +6,32 @@ use lock_runtime::jobs::{Outcome, Queued, Ticket};
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::support::{Action, Shop, ShopError};
+use crate::support::{Action, Shop, ShopError, fail};
 
-/// The delay is so long that only a wake-up can be the reason of running soon.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
-pub(crate) async fn ship(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
+/// Defines functions that differ only in their options.
+macro_rules! functions {
+    ($($name:ident: $key:literal ($($option:tt)*);)*) => {$(
+        #[distributed_lock(key = $key, on_conflict = "queue", manager = shop, $($option)*)]
+        pub(crate) async fn $name(
+            #[state] shop: &Shop,
+            order: u64,
+            name: String,
+            action: Action,
+        ) -> Result<Outcome<u64>, ShopError> {
+            shop.perform(order, &name, &action).await.map(Outcome::Done)
+        }
+    )*};
 }
 
-/// The same, for bodies that fail: it is tried once.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
-pub(crate) async fn ship_one_attempt(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
-}
-
-/// The same lock, with a delay that a test can wait for, and few attempts.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "200ms", attempts = 3, manager = shop)]
-pub(crate) async fn ship_short_delay(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
-}
-
-/// The same lock, for a backend that is unavailable for a while: there is always another attempt
-/// soon.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "100ms", attempts = 1000, manager = shop)]
-pub(crate) async fn ship_many_attempts(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
+functions! {
+    // With a delay of an hour, a job runs during a test only if a release wakes a worker.
+    ship: "order:<order>" (delay = "1h");
+    ship_one_attempt: "order:<order>" (delay = "1h", attempts = 1);
+    ship_short_delay: "order:<order>" (delay = "200ms", attempts = 3);
+    ship_many_attempts: "order:<order>" (delay = "100ms", attempts = 1000);
+    ship_seven_attempts: "order:<order>" (delay = "1s", attempts = 7);
+    // Loses its lease after one second.
+    ship_short_hold: "brief:<order>" (ttl = "1s", max_hold = "1s", delay = "100ms", attempts = 3);
 }
 
 /// What a worker is lent that knows [`bill`] and no other function: one of another version of the
@@ -82,7 +63,7 @@ pub(crate) async fn ship_by_default(#[state] shop: &Shop, order: u64) -> Result<
 /// Fails as often as the default allows.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
 pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
-    let action = Action::Fail("no stock".into());
+    let action = fail();
     shop.perform(order, "by default", &action).await.map(drop)
 }
 
@@ -90,17 +71,6 @@ pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
 pub(crate) async fn ship_one_early_attempt(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "once", &Action::Succeed).await.map(Outcome::Done)
-}
-
-/// For virtual time: the pauses between its attempts grow.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1s", attempts = 7, manager = shop)]
-pub(crate) async fn ship_seven_attempts(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// Needs a second lock, which its caller does not wait for.
@@ -134,25 +104,6 @@ impl Queued for Receipt {
 pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Result<Receipt, LockError> {
     let _ = shop.perform(order, "with receipt", &Action::Succeed).await;
     Ok(Receipt::Shipped)
-}
-
-/// Its lease is lost after a moment, whatever its body does.
-#[distributed_lock(
-    key = "brief:<order>",
-    ttl = "1s",
-    max_hold = "1s",
-    on_conflict = "queue",
-    delay = "100ms",
-    attempts = 3,
-    manager = shop
-)]
-pub(crate) async fn ship_short_hold(
-    #[state] shop: &Shop,
-    order: u64,
-    name: String,
-    action: Action,
-) -> Result<Outcome<u64>, ShopError> {
-    shop.perform(order, &name, &action).await.map(Outcome::Done)
 }
 
 /// As [`ship_short_hold`]; what comes after a loss is what the arguments say.
@@ -225,7 +176,7 @@ pub(crate) async fn ship_parcels(
 /// Says in a trace that its body runs.
 #[distributed_lock(key = "traced:<name>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
 pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, action: Action) -> Result<Outcome<u64>, ShopError> {
-    tracing::info!(job = name, "the body runs");
+    tracing::info!(name, "the body runs");
     shop.perform(0, &name, &action).await.map(Outcome::Done)
 }
 

@@ -6,7 +6,7 @@ use lock_tests::{Fixture, RedlockGroup, each_backend};
 
 use crate::functions::{Unserializable, ship, ship_traced, ship_unserializable, ship_weight};
 use crate::payload::PAYLOADS;
-use crate::support::{Action, Shop, ShopError, counts, hold, key, until_dead, until_done};
+use crate::support::{Action, Shop, ShopError, counts, fail, hold, key, ticket_of, until_dead, until_done};
 
 /// The lock's error in what an annotated function said.
 fn lock_error(result: Result<Outcome<u64>, ShopError>) -> LockError {
@@ -46,18 +46,7 @@ async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
         assert_plain(&error);
         assert_eq!(counts(&locks).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_call_below_the_size_limit_is_stored() {
-    each_backend(async |fixture| {
-        let locks = fixture.builder().max_job_size(2_000).connect().await.unwrap();
-        let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
-        let outcome = ship_named(&shop, 7, 1_500).await.unwrap();
-        assert!(outcome.ticket().is_some());
-        assert_eq!(counts(&locks).await, [0, 1, 0, 0]);
+        ticket_of(ship_named(&shop, 7, 1_500).await);
     })
     .await;
 }
@@ -83,6 +72,10 @@ async fn the_size_limit_is_for_jobs_only() {
         let locks = fixture.builder().max_job_size(100).connect().await.unwrap();
         let shop = Shop::new(&locks);
         assert_eq!(ship_named(&shop, 7, 2_000).await.unwrap(), Outcome::Done(7));
+        assert_eq!(
+            ship_unserializable(&shop, 7, Unserializable).await.unwrap(),
+            Outcome::Done(7)
+        );
     })
     .await;
 }
@@ -92,9 +85,8 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
     each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(2).connect().await.unwrap();
         let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
-        for name in ["one", "two"] {
-            shop.enqueue(7, name, Action::Succeed).await;
-        }
+        let first = shop.enqueue(7, "one", Action::Succeed).await;
+        shop.enqueue(7, "two", Action::Succeed).await;
         let error = lock_error(ship(&shop, 7, "three".into(), Action::Succeed).await);
         assert!(matches!(error, LockError::QueueFull { stored: 2, .. }), "{error:?}");
         let text = error.to_string();
@@ -104,22 +96,10 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
         assert_plain(&error);
         assert_eq!(counts(&locks).await, [0, 2, 0, 0]);
         assert_eq!(shop.started(), [""; 0]);
-    })
-    .await;
-}
 
-#[tokio::test]
-async fn there_is_room_again_when_a_call_has_ended() {
-    each_backend(async |fixture| {
-        let locks = fixture.builder().max_jobs(2).connect().await.unwrap();
-        let shop = Shop::new(&locks);
-        let guard = hold(fixture.another_manager(), 7).await;
-        let first = shop.enqueue(7, "one", Action::Succeed).await;
-        shop.enqueue(7, "two", Action::Succeed).await;
         locks.queue().cancel(first).await.unwrap();
         shop.enqueue(7, "three", Action::Succeed).await;
         lock_error(ship(&shop, 7, "four".into(), Action::Succeed).await);
-        drop(guard);
     })
     .await;
 }
@@ -131,7 +111,7 @@ async fn dead_letters_do_not_count_for_the_longest_queue() {
         let shop = Shop::new(&locks);
         let worker = shop.work(&locks);
         for name in ["one", "two", "three"] {
-            let ticket = shop.enqueue_free(7, name, Action::Fail("no stock".into())).await;
+            let ticket = shop.enqueue_free(7, name, fail()).await;
             until_dead(&locks, ticket).await;
         }
         let _held = hold(fixture.another_manager(), 7).await;

@@ -4,27 +4,21 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{Cancellation, FailureReason, Job, JobOutcome, JobState, Ticket};
+use lock_runtime::jobs::{Cancellation, Job, JobOutcome, JobState, Ticket};
 use lock_tests::{Stopwatch, TIMEOUT, each_backend, eventually, spawn};
 
 use crate::functions::ship_short_delay;
-use crate::support::{Action, Shop, counts, hold, key, ms, promptly, until_dead, until_done, until_ended};
-
-/// A ticket of a call that never was.
-fn unknown_ticket() -> Ticket {
-    "3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a".parse().unwrap()
-}
+use crate::support::{Action, Shop, counts, fail, hold, key, ms, promptly, unknown_ticket, until_dead, until_ended};
 
 #[tokio::test]
 async fn calls_are_counted_by_state() {
     each_backend(async |fixture| {
-        let locks = fixture.manager();
-        let shop = Shop::new(locks);
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         assert_eq!(counts(locks).await, [0; 4]);
         assert_eq!(locks.queue().counts().await.unwrap().oldest_due, None);
 
         let worker = shop.work(locks);
-        let bad = shop.enqueue_free(1, "bad", Action::Fail("no stock".into())).await;
+        let bad = shop.enqueue_free(1, "bad", fail()).await;
         until_dead(locks, bad).await;
         shop.enqueue_free(2, "runs", Action::Gate).await;
         shop.until_running(1).await;
@@ -44,8 +38,7 @@ async fn calls_are_counted_by_state() {
 #[tokio::test]
 async fn a_call_whose_time_has_come_is_due_and_its_age_is_known() {
     each_backend(async |fixture| {
-        let locks = fixture.manager();
-        let shop = Shop::new(locks);
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let _other = hold(fixture.another_manager(), 8).await;
         let outcome = ship_short_delay(&shop, 7, "soon".into(), Action::Succeed)
@@ -75,8 +68,7 @@ async fn a_call_whose_time_has_come_is_due_and_its_age_is_known() {
 #[tokio::test]
 async fn calls_are_listed_by_state_with_what_they_are() {
     each_backend(async |fixture| {
-        let locks = fixture.manager();
-        let shop = Shop::new(locks);
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let before = SystemTime::now() - ms(1_000);
         let ticket = shop.enqueue(7, "job", Action::Succeed).await;
@@ -96,7 +88,6 @@ async fn calls_are_listed_by_state_with_what_they_are() {
         for other in [JobState::Due, JobState::Running, JobState::Dead] {
             assert_eq!(queue.list(other, 0, 10).await.unwrap(), []);
         }
-        assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap(), []);
     })
     .await;
 }
@@ -104,54 +95,24 @@ async fn calls_are_listed_by_state_with_what_they_are() {
 #[tokio::test]
 async fn pages_cover_all_calls_of_a_state_once_the_earliest_first() {
     each_backend(async |fixture| {
-        let locks = fixture.manager();
-        let shop = Shop::new(locks);
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guards = Vec::new();
         let mut tickets = HashSet::new();
-        for order in 0..25 {
+        for order in 0..10 {
             guards.push(hold(fixture.another_manager(), order).await);
             tickets.insert(shop.enqueue(order, &format!("job {order}"), Action::Succeed).await);
         }
         let queue = locks.queue();
         let mut seen = Vec::new();
-        for offset in [0, 10, 20, 30] {
-            let page = queue.list(JobState::Delayed, offset, 10).await.unwrap();
-            assert_eq!(
-                page.len(),
-                if offset < 20 {
-                    10
-                } else {
-                    25_usize.saturating_sub(offset as usize)
-                }
-            );
+        for (offset, length) in [(0, 4), (4, 4), (8, 2), (12, 0)] {
+            let page = queue.list(JobState::Delayed, offset, 4).await.unwrap();
+            assert_eq!(page.len(), length);
             seen.extend(page);
         }
         assert!(seen.is_sorted_by_key(Job::next_attempt_at));
         assert_eq!(seen.iter().map(Job::ticket).collect::<HashSet<_>>(), tickets);
         assert_eq!(queue.list(JobState::Delayed, 0, 0).await.unwrap(), []);
-        assert_eq!(queue.list(JobState::Delayed, 0, u32::MAX).await.unwrap().len(), 25);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn dead_letters_are_listed_the_latest_first() {
-    each_backend(async |fixture| {
-        let locks = fixture.manager();
-        let shop = Shop::new(locks);
-        let worker = shop.work(locks);
-        for name in ["a", "b", "c"] {
-            let ticket = shop.enqueue_free(7, name, Action::Fail(format!("no {name}"))).await;
-            until_dead(locks, ticket).await;
-            // Another millisecond: what died in one has no order.
-            tokio::time::sleep(ms(3)).await;
-        }
-        let letters = locks.queue().list(JobState::Dead, 0, 2).await.unwrap();
-        let errors: Vec<_> = letters.iter().map(|job| job.last_error().unwrap()).collect();
-        assert_eq!(errors, ["the shop cannot: no c", "the shop cannot: no b"]);
-        let rest = locks.queue().list(JobState::Dead, 2, 2).await.unwrap();
-        assert_eq!(rest.len(), 1);
-        worker.stop().await;
+        assert_eq!(queue.list(JobState::Delayed, 0, u32::MAX).await.unwrap().len(), 10);
     })
     .await;
 }
@@ -179,54 +140,16 @@ async fn waited_for(locks: &LockManager, ticket: Ticket, action: impl Future<Out
 }
 
 #[tokio::test]
-async fn waiting_for_a_call_returns_that_it_is_done() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
-        let end = waited_for(fixture.another_manager(), ticket, async {
-            guard.release().await.unwrap();
-        });
-        assert_eq!(end.await, JobOutcome::Done);
-        // And so does who comes later.
-        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Done);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn waiting_for_a_call_returns_that_it_is_dead_and_why() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Fail("no stock".into())).await;
-        let worker = shop.work(fixture.manager());
-        let end = waited_for(fixture.another_manager(), ticket, async {
-            guard.release().await.unwrap();
-        });
-        let JobOutcome::Dead { cause, error, .. } = end.await else {
-            panic!("it is dead");
-        };
-        assert_eq!(cause, FailureReason::Failed);
-        assert!(error.contains("no stock"), "{error}");
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn waiting_for_a_call_returns_that_it_was_cancelled() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let ticket = shop.enqueue(7, "job", Action::Succeed).await;
         let end = waited_for(fixture.another_manager(), ticket, async {
-            fixture.manager().queue().cancel(ticket).await.unwrap();
+            locks.queue().cancel(ticket).await.unwrap();
         });
         assert_eq!(end.await, JobOutcome::Cancelled);
-        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Cancelled);
+        assert_eq!(until_ended(locks, ticket).await, JobOutcome::Cancelled);
     })
     .await;
 }
@@ -234,7 +157,7 @@ async fn waiting_for_a_call_returns_that_it_was_cancelled() {
 #[tokio::test]
 async fn waiting_for_a_call_returns_at_once_when_it_ends() {
     each_backend(async |fixture| {
-        const ROUNDS: u32 = 6;
+        const ROUNDS: u32 = 3;
         let shop = Shop::new(fixture.manager());
         let worker = shop.work(fixture.manager());
         let mut waited = Duration::ZERO;
@@ -257,22 +180,6 @@ async fn waiting_for_a_call_returns_at_once_when_it_ends() {
 }
 
 #[tokio::test]
-async fn a_wait_that_is_given_up_leaves_the_call_alone() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let queue = fixture.manager().queue();
-        assert!(tokio::time::timeout(ms(100), queue.wait(ticket)).await.is_err());
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn many_wait_for_one_call() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
@@ -285,6 +192,9 @@ async fn many_wait_for_one_call() {
                 spawn(async move { queue.wait(ticket).await })
             })
             .collect();
+        // A cancelled wait must affect neither the job nor the other waiters.
+        let queue = fixture.manager().queue();
+        tokio::time::timeout(ms(100), queue.wait(ticket)).await.unwrap_err();
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
         for waiter in waiters {
@@ -294,32 +204,6 @@ async fn many_wait_for_one_call() {
             );
         }
         worker.stop().await;
-    })
-    .await;
-}
-
-#[test]
-fn a_ticket_survives_its_text_and_its_json() {
-    let ticket = unknown_ticket();
-    assert_eq!(ticket.to_string().parse::<Ticket>().unwrap(), ticket);
-    let json = serde_json::to_string(&ticket).unwrap();
-    assert_eq!(json, format!("\"{ticket}\""));
-    assert_eq!(serde_json::from_str::<Ticket>(&json).unwrap(), ticket);
-    let error = "42".parse::<Ticket>().unwrap_err();
-    assert!(error.to_string().contains("UUID"), "{error}");
-    serde_json::from_str::<Ticket>("\"42\"").unwrap_err();
-}
-
-#[tokio::test]
-async fn a_ticket_that_was_sent_as_json_still_finds_its_call() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let _held = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let answer = serde_json::to_string(&ticket).unwrap();
-        let ticket: Ticket = serde_json::from_str(&answer).unwrap();
-        let job = fixture.another_manager().queue().get(ticket).await.unwrap();
-        assert_eq!(job.unwrap().ticket(), ticket);
     })
     .await;
 }

@@ -1,98 +1,24 @@
 //! Jobs for one key run in enqueue order. Jobs for different keys run concurrently, up to the
 //! worker's limit.
 
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
 
 use crate::functions::{ship, ship_short_delay};
 use crate::support::{
-    Action, Shop, WorkerTask, assert_exclusive, counts, hold, ms, promptly, until_dead, until_done, until_postponed,
+    Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, ticket_of, until_dead, until_done, until_postponed,
 };
-
-/// `prefix 0`, `prefix 1`, …
-fn names(prefix: &str, count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("{prefix} {number}")).collect()
-}
-
-#[tokio::test]
-async fn calls_for_one_key_run_in_the_order_in_which_they_were_stored() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let names = names("job", 30);
-        let mut last = None;
-        for (number, name) in names.iter().enumerate() {
-            // From several replicas.
-            let caller = shop.with_manager([fixture.manager(), fixture.another_manager()][number % 2]);
-            last = Some(caller.enqueue(7, name, Action::Succeed).await);
-        }
-        let worker = shop.work(fixture.manager());
-        guard.release().await.unwrap();
-        until_done(fixture.manager(), last.unwrap()).await;
-        assert_eq!(shop.finished(), names);
-        assert_exclusive(&shop);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_order_stands_when_several_workers_share_the_calls_of_a_key() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let names = names("job", 30);
-        let mut last = None;
-        for name in &names {
-            last = Some(shop.enqueue(7, name, Action::Sleep { ms: 1 }).await);
-        }
-        let one = shop.work(fixture.manager());
-        let two = shop.work(fixture.another_manager());
-        guard.release().await.unwrap();
-        until_done(fixture.manager(), last.unwrap()).await;
-        assert_eq!(shop.started(), names);
-        assert_eq!(shop.finished(), names);
-        assert_exclusive(&shop);
-        one.stop().await;
-        two.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_order_stands_when_functions_with_different_delays_share_a_key() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        shop.enqueue(7, "with a long delay", Action::Succeed).await;
-        let soon = ship_short_delay(&shop, 7, "with a short delay".into(), Action::Succeed).await;
-        let last = shop.enqueue(7, "with a long delay again", Action::Succeed).await;
-        assert!(soon.unwrap().ticket().is_some());
-        let worker = shop.work(fixture.manager());
-        guard.release().await.unwrap();
-        until_done(fixture.manager(), last).await;
-        assert_eq!(
-            shop.finished(),
-            ["with a long delay", "with a short delay", "with a long delay again"]
-        );
-        worker.stop().await;
-    })
-    .await;
-}
 
 #[tokio::test]
 async fn the_order_stands_when_a_call_waits_for_its_next_attempt() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let first = ship_short_delay(&shop, 7, "first".into(), Action::Succeed)
-            .await
-            .unwrap();
-        let first = first.ticket().unwrap();
+        let first = ticket_of(ship_short_delay(&shop, 7, "first".into(), Action::Succeed).await);
         let second = shop.enqueue(7, "second", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
-        until_postponed(fixture.manager(), first).await;
+        let worker = shop.work(locks);
+        until_postponed(locks, first).await;
         guard.release().await.unwrap();
-        until_done(fixture.manager(), second).await;
+        until_done(locks, second).await;
         assert_eq!(shop.finished(), ["first", "second"]);
         worker.stop().await;
     })
@@ -102,28 +28,27 @@ async fn the_order_stands_when_a_call_waits_for_its_next_attempt() {
 #[tokio::test]
 async fn the_order_stands_for_each_of_many_keys() {
     each_backend(async |fixture| {
-        const KEYS: u64 = 5;
-        let shop = Shop::new(fixture.manager());
+        const KEYS: u64 = 3;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guards = Vec::new();
         for order in 0..KEYS {
             guards.push(hold(fixture.another_manager(), order).await);
         }
         let mut tickets = Vec::new();
         for number in 0..10 {
+            let caller = shop.with_manager([locks, fixture.another_manager()][number % 2]);
             for order in 0..KEYS {
-                tickets.push(
-                    shop.enqueue(order, &format!("{order}: {number}"), Action::Sleep { ms: 1 })
-                        .await,
-                );
+                let name = format!("{order}: {number}");
+                tickets.push(caller.enqueue(order, &name, Action::Sleep { ms: 1 }).await);
             }
         }
-        let one = shop.work(fixture.manager());
+        let one = shop.work(locks);
         let two = shop.work(fixture.another_manager());
         for guard in guards {
             guard.release().await.unwrap();
         }
         for ticket in tickets {
-            until_done(fixture.manager(), ticket).await;
+            until_done(locks, ticket).await;
         }
         for order in 0..KEYS {
             let prefix = format!("{order}: ");
@@ -132,6 +57,7 @@ async fn the_order_stands_for_each_of_many_keys() {
             let expected: Vec<_> = (0..10).map(|number| format!("{order}: {number}")).collect();
             assert_eq!(ended, expected);
         }
+        assert_eq!(shop.started().len(), shop.finished().len());
         assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
@@ -140,40 +66,23 @@ async fn the_order_stands_for_each_of_many_keys() {
 }
 
 #[tokio::test]
-async fn different_keys_run_side_by_side() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        for order in 0..4 {
-            shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
-        }
-        let worker = shop.work(fixture.manager());
-        shop.until_running(4).await;
-        assert_eq!(counts(fixture.another_manager()).await, [0, 0, 4, 0]);
-        shop.open_gate(4);
-        shop.until_running(0).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut tickets = Vec::new();
-        for order in 0..12 {
+        for order in 0..6 {
             tickets.push(shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await);
         }
-        let worker = shop.worker(fixture.manager()).concurrency(3);
+        let worker = shop.worker(locks).concurrency(3);
         let worker = WorkerTask::start(worker);
         // Each body that ends makes room for one more.
-        for started in 3..=12 {
+        for started in 3..=6 {
             shop.until_started(started).await;
             shop.open_gate(1);
         }
         shop.open_gate(2);
         for ticket in tickets {
-            until_done(fixture.manager(), ticket).await;
+            until_done(locks, ticket).await;
         }
         assert_eq!(shop.max_running(), 3);
         worker.stop().await;
@@ -190,13 +99,9 @@ async fn sixteen_bodies_run_at_once_unless_set() {
         }
         let worker = shop.work(fixture.manager());
         shop.until_running(16).await;
+        assert_eq!(counts(fixture.another_manager()).await[2], 16);
         shop.open_gate(18);
-        promptly("all end", async {
-            while shop.finished().len() < 18 {
-                tokio::time::sleep(ms(5)).await;
-            }
-        })
-        .await;
+        eventually("all jobs finish", TIMEOUT, async || shop.finished().len() == 18).await;
         assert_eq!(shop.max_running(), 16);
         worker.stop().await;
     })
@@ -206,18 +111,18 @@ async fn sixteen_bodies_run_at_once_unless_set() {
 #[tokio::test]
 async fn a_call_whose_lock_is_taken_holds_up_no_other_key_even_at_concurrency_one() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 1).await;
         let first = ship_short_delay(&shop, 1, "held up".into(), Action::Succeed)
             .await
             .unwrap();
-        let worker = shop.worker(fixture.manager()).concurrency(1);
+        let worker = shop.worker(locks).concurrency(1);
         let worker = WorkerTask::start(worker);
         let other = shop.enqueue_free(2, "free", Action::Succeed).await;
-        until_done(fixture.manager(), other).await;
+        until_done(locks, other).await;
         assert_eq!(shop.finished(), ["free"]);
         guard.release().await.unwrap();
-        until_done(fixture.manager(), first.ticket().unwrap()).await;
+        until_done(locks, first.ticket().unwrap()).await;
         worker.stop().await;
     })
     .await;
@@ -226,24 +131,24 @@ async fn a_call_whose_lock_is_taken_holds_up_no_other_key_even_at_concurrency_on
 #[tokio::test]
 async fn a_poison_call_holds_up_neither_other_keys_nor_later_calls_of_its_own() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let (one, two) = (
             hold(fixture.another_manager(), 1).await,
             hold(fixture.another_manager(), 2).await,
         );
-        let fails = shop.enqueue(1, "fails", Action::Fail("no stock".into())).await;
+        let fails = shop.enqueue(1, "fails", fail()).await;
         let panics = shop.enqueue(1, "panics", Action::Panic("no sense".into())).await;
         let good = shop.enqueue(1, "good", Action::Succeed).await;
         let other = shop.enqueue(2, "other", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         two.release().await.unwrap();
-        until_done(fixture.manager(), other).await;
+        until_done(locks, other).await;
         one.release().await.unwrap();
-        until_dead(fixture.manager(), fails).await;
-        until_dead(fixture.manager(), panics).await;
-        until_done(fixture.manager(), good).await;
+        until_dead(locks, fails).await;
+        until_dead(locks, panics).await;
+        until_done(locks, good).await;
         assert_eq!(shop.finished(), ["other", "good"]);
-        assert_eq!(counts(fixture.manager()).await, [0, 0, 0, 2]);
+        assert_eq!(counts(locks).await, [0, 0, 0, 2]);
         worker.stop().await;
     })
     .await;

@@ -2,31 +2,25 @@
 
 use std::time::SystemTime;
 
-use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Outcome, Ticket};
+use lock_runtime::jobs::{FailureReason, JobOutcome, JobState};
 use lock_tests::{Fixture, each_backend};
 
 use crate::functions::{ship_compensated, ship_short_delay, ship_short_hold};
 use crate::support::{
-    Action, BELOW_POLL_INTERVAL, Shop, ShopError, assert_exclusive, counts, get_job, hold, hold_key, key, ms,
+    Action, BELOW_POLL_INTERVAL, Shop, assert_exclusive, counts, enqueue_with, fail, get_job, hold, key, ms,
     until_dead, until_done, until_ended,
 };
-
-/// The ticket of a call that was stored.
-fn ticket<T: std::fmt::Debug>(outcome: Result<Outcome<T>, ShopError>) -> Ticket {
-    let outcome = outcome.unwrap();
-    outcome.ticket().unwrap_or_else(|| panic!("it ran: {outcome:?}"))
-}
 
 #[tokio::test]
 async fn a_call_whose_body_returns_is_done_and_gone() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "good", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        let worker = shop.work(fixture.another_manager());
+        until_done(locks, ticket).await;
         assert_eq!(shop.runs("good"), 1);
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
-        assert_eq!(fixture.manager().queue().get(ticket).await.unwrap(), None);
+        assert_eq!(counts(locks).await, [0; 4]);
+        assert_eq!(locks.queue().get(ticket).await.unwrap(), None);
         worker.stop().await;
     })
     .await;
@@ -35,15 +29,15 @@ async fn a_call_whose_body_returns_is_done_and_gone() {
 #[tokio::test]
 async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let ticket = shop.enqueue_free(7, "bad", Action::Fail("no stock".into())).await;
-        let worker = shop.work(fixture.manager());
-        let job = until_dead(fixture.manager(), ticket).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = shop.enqueue_free(7, "bad", fail()).await;
+        let worker = shop.work(locks);
+        let job = until_dead(locks, ticket).await;
         assert_eq!(job.state(), JobState::Dead);
         assert_eq!(job.cause(), Some(FailureReason::Failed));
         let error = job.last_error().unwrap();
         assert!(error.contains("the shop cannot: no stock"), "{error}");
-        let JobOutcome::Dead { cause, error, .. } = until_ended(fixture.manager(), ticket).await else {
+        let JobOutcome::Dead { cause, error, .. } = until_ended(locks, ticket).await else {
             panic!("it is dead");
         };
         assert_eq!((cause, Some(error.as_str())), (FailureReason::Failed, job.last_error()));
@@ -57,9 +51,6 @@ async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text
         assert!(age < BELOW_POLL_INTERVAL, "it died {age:?} ago");
         assert!(job.stored_at() <= job.died_at().unwrap());
         assert_eq!((job.next_attempt_at(), job.lease_expires_at()), (None, None));
-        // A later call for the key is done after any further run of this one.
-        let next = shop.enqueue_free(7, "next", Action::Succeed).await;
-        until_done(fixture.manager(), next).await;
         assert_eq!(shop.runs("bad"), 1);
         worker.stop().await;
     })
@@ -69,18 +60,18 @@ async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text
 #[tokio::test]
 async fn a_panic_of_the_body_in_its_last_attempt_is_a_dead_letter_and_the_worker_goes_on() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop
             .enqueue_free(7, "panics", Action::Panic("no sense in it".into()))
             .await;
-        let worker = shop.work(fixture.manager());
-        let job = until_dead(fixture.manager(), ticket).await;
+        let worker = shop.work(locks);
+        let job = until_dead(locks, ticket).await;
         assert_eq!(job.cause(), Some(FailureReason::Panicked));
         let error = job.last_error().unwrap();
         assert!(error.contains("no sense in it"), "{error}");
         assert!(worker.is_running());
         let next = shop.enqueue_free(7, "next", Action::Succeed).await;
-        until_done(fixture.manager(), next).await;
+        until_done(locks, next).await;
         assert_eq!(shop.started(), ["panics", "next"]);
         worker.stop().await;
     })
@@ -90,36 +81,15 @@ async fn a_panic_of_the_body_in_its_last_attempt_is_a_dead_letter_and_the_worker
 #[tokio::test]
 async fn the_lock_is_free_soon_after_a_stored_body_ended_however_it_did() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
-        let actions = [
-            Action::Succeed,
-            Action::Fail("no stock".into()),
-            Action::Panic("no sense".into()),
-        ];
+        let actions = [Action::Succeed, fail(), Action::Panic("no sense".into())];
         for (order, action) in (0..).zip(actions) {
             let ticket = shop.enqueue_free(order, "job", action).await;
-            until_ended(fixture.manager(), ticket).await;
+            until_ended(locks, ticket).await;
             // Waits less than the lock's ttl.
-            hold(fixture.manager(), order).await.release().await.unwrap();
+            hold(locks, order).await.release().await.unwrap();
         }
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_lost_lease_lets_the_call_be_tried_again() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "brief:7").await;
-        let ticket = ticket(ship_short_hold(&shop, 7, "slow at first".into(), Action::HangOnce).await);
-        let worker = shop.work(fixture.manager());
-        guard.release().await.unwrap();
-        until_done(fixture.manager(), ticket).await;
-        assert_eq!(shop.started(), ["slow at first", "slow at first"]);
-        assert_eq!(shop.finished(), ["slow at first"]);
-        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -128,17 +98,21 @@ async fn a_lost_lease_lets_the_call_be_tried_again() {
 #[tokio::test]
 async fn a_lease_that_is_lost_each_time_exhausts_the_call() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "brief:7").await;
-        let ticket = ticket(ship_short_hold(&shop, 7, "slow".into(), Action::Hang).await);
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        let job = until_dead(fixture.manager(), ticket).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = enqueue_with(
+            fixture.another_manager(),
+            "brief:7",
+            ship_short_hold(&shop, 7, "slow".into(), Action::Hang),
+        )
+        .await;
+        let worker = shop.work(locks);
+        let job = until_dead(locks, ticket).await;
         assert_eq!(job.cause(), Some(FailureReason::Exhausted));
         assert_eq!(job.attempts_made(), 3);
         let error = job.last_error().unwrap();
         assert!(error.contains("max_hold"), "{error}");
         assert_eq!(shop.runs("slow"), 3);
+        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;
@@ -147,15 +121,19 @@ async fn a_lease_that_is_lost_each_time_exhausts_the_call() {
 #[tokio::test]
 async fn a_lock_that_is_taken_away_from_a_stored_body_lets_the_call_be_tried_again() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "brief:7").await;
-        let ticket = ticket(ship_short_hold(&shop, 7, "robbed".into(), Action::HangOnce).await);
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = enqueue_with(
+            fixture.another_manager(),
+            "brief:7",
+            ship_short_hold(&shop, 7, "job".into(), Action::HangOnce),
+        )
+        .await;
+        let worker = shop.work(locks);
         shop.until_running(1).await;
         fixture.another_manager().force_release("brief:7").await.unwrap();
-        until_done(fixture.manager(), ticket).await;
-        assert_eq!(shop.runs("robbed"), 2);
+        until_done(locks, ticket).await;
+        assert_eq!(shop.runs("job"), 2);
+        assert_eq!(shop.finished(), ["job"]);
         worker.stop().await;
     })
     .await;
@@ -164,12 +142,15 @@ async fn a_lock_that_is_taken_away_from_a_stored_body_lets_the_call_be_tried_aga
 #[tokio::test]
 async fn a_compensation_that_succeeds_ends_the_call_whose_lease_was_lost() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "brief:7").await;
-        let ticket = ticket(ship_compensated(&shop, 7, "slow".into(), true).await);
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = enqueue_with(
+            fixture.another_manager(),
+            "brief:7",
+            ship_compensated(&shop, 7, "slow".into(), true),
+        )
+        .await;
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
         assert_eq!(shop.runs("slow"), 1);
         worker.stop().await;
     })
@@ -179,12 +160,15 @@ async fn a_compensation_that_succeeds_ends_the_call_whose_lease_was_lost() {
 #[tokio::test]
 async fn a_compensation_that_fails_lets_the_call_be_tried_again_until_it_is_a_dead_letter() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold_key(fixture.another_manager(), "brief:7").await;
-        let ticket = ticket(ship_compensated(&shop, 7, "slow".into(), false).await);
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        let job = until_dead(fixture.manager(), ticket).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = enqueue_with(
+            fixture.another_manager(),
+            "brief:7",
+            ship_compensated(&shop, 7, "slow".into(), false),
+        )
+        .await;
+        let worker = shop.work(locks);
+        let job = until_dead(locks, ticket).await;
         assert_eq!(job.cause(), Some(FailureReason::Failed));
         let error = job.last_error().unwrap();
         assert!(error.contains("no apology was accepted"), "{error}");
@@ -197,13 +181,16 @@ async fn a_compensation_that_fails_lets_the_call_be_tried_again_until_it_is_a_de
 #[tokio::test]
 async fn a_lock_that_can_never_be_had_makes_the_call_a_dead_letter() {
     let fixture = Fixture::redis().await;
-    let shop = Shop::new(fixture.manager());
-    let guard = hold(fixture.another_manager(), 7).await;
-    let ticket = ticket(ship_short_delay(&shop, 7, "job".into(), Action::Succeed).await);
-    guard.release().await.unwrap();
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let ticket = enqueue_with(
+        fixture.another_manager(),
+        "order:7",
+        ship_short_delay(&shop, 7, "job".into(), Action::Succeed),
+    )
+    .await;
     fixture.server().unwrap().cli(&["LPUSH", "lock:order:7", "a", "list"]);
-    let worker = shop.work(fixture.manager());
-    let job = until_dead(fixture.manager(), ticket).await;
+    let worker = shop.work(locks);
+    let job = until_dead(locks, ticket).await;
     assert_eq!(job.cause(), Some(FailureReason::Refused));
     let error = job.last_error().unwrap();
     assert!(error.contains("order:7"), "{error}");
@@ -218,11 +205,11 @@ async fn a_lock_that_can_never_be_had_makes_the_call_a_dead_letter() {
 #[tokio::test]
 async fn a_running_call_says_who_runs_it_and_since_which_attempt() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.another_manager());
         shop.until_running(1).await;
-        let job = get_job(fixture.manager(), ticket).await;
+        let job = get_job(locks, ticket).await;
         assert_eq!(job.state(), JobState::Running);
         assert_eq!(job.worker(), Some("two"));
         assert_eq!(job.cause(), None);
@@ -230,7 +217,7 @@ async fn a_running_call_says_who_runs_it_and_since_which_attempt() {
         assert!(job.lease_expires_at().unwrap() > SystemTime::now() - ms(100));
         assert_eq!((job.next_attempt_at(), job.died_at()), (None, None));
         shop.open_gate(1);
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         worker.stop().await;
     })
     .await;

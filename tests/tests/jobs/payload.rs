@@ -5,7 +5,7 @@ use lock_tests::{Fixture, RedisServer, each_backend};
 use serde_json::{Value, json};
 
 use crate::functions::{ship, ship_by_default, ship_parcels};
-use crate::support::{Action, Shop, get_job, hold, until_dead, until_done};
+use crate::support::{Action, Shop, fail, get_job, hold, until_dead, until_done};
 
 fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("no JSON: {error}: {text}"))
@@ -59,7 +59,7 @@ async fn a_parameter_that_has_another_name_in_older_calls_is_stored_under_its_ow
 #[tokio::test]
 async fn arguments_arrive_as_they_were_sent() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let names = ["", "\"\\\u{0}\u{7f}", "{queue:lock:}", "%7B ; DROP", "🦀\u{200d}\r\n"];
         let guard = hold(fixture.another_manager(), u64::MAX).await;
         let mut last = None;
@@ -70,8 +70,8 @@ async fn arguments_arrive_as_they_were_sent() {
                 .ticket();
         }
         guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), last.unwrap()).await;
+        let worker = shop.work(locks);
+        until_done(locks, last.unwrap()).await;
         assert_eq!(shop.finished(), names);
         worker.stop().await;
     })
@@ -81,11 +81,11 @@ async fn arguments_arrive_as_they_were_sent() {
 #[tokio::test]
 async fn a_large_argument_arrives_whole() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let name = "ä".repeat(500_000);
         let ticket = shop.enqueue_free(7, &name, Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
         assert!(shop.finished() == [name], "it arrived as something else");
         worker.stop().await;
     })
@@ -112,7 +112,7 @@ async fn all_keys_of_a_queue_are_in_one_slot_and_apart_from_the_locks() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let worker = shop.work(fixture.manager());
-    let bad = shop.enqueue_free(1, "bad", Action::Fail("no stock".into())).await;
+    let bad = shop.enqueue_free(1, "bad", fail()).await;
     until_dead(fixture.manager(), bad).await;
     let good = shop.enqueue_free(2, "good", Action::Succeed).await;
     until_done(fixture.manager(), good).await;

@@ -4,9 +4,10 @@ use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobState};
 use lock_tests::RedisServer;
 
-use crate::functions::{ship, ship_short_delay};
+use crate::functions::ship_short_delay;
 use crate::support::{
-    Action, Shop, ShopError, WorkerTask, counts, get_job, hold, ms, until_dead, until_done, until_postponed, waiting,
+    Action, Shop, WorkerTask, assert_unavailable, counts, fail, get_job, hold, ms, ticket_of, until_dead, until_done,
+    until_postponed, waiting,
 };
 
 const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
@@ -47,10 +48,7 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() 
     until_done(&locks, slow).await;
     // Postponed behind a holder; cancelled.
     let guard = hold(&locks, 2).await;
-    let late = ship_short_delay(&shop, 2, "late".into(), Action::Succeed)
-        .await
-        .unwrap();
-    let late = late.ticket().unwrap();
+    let late = ticket_of(ship_short_delay(&shop, 2, "late".into(), Action::Succeed).await);
     until_postponed(&locks, late).await;
     let waits = shop.enqueue(2, "waits", Action::Succeed).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);
@@ -60,7 +58,7 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() 
     guard.release().await.unwrap();
     until_done(&locks, late).await;
     // Dead, retried in bulk, forgotten.
-    let bad = shop.enqueue_free(3, "bad", Action::Fail("no stock".into())).await;
+    let bad = shop.enqueue_free(3, "bad", fail()).await;
     until_dead(&locks, bad).await;
     assert!(queue.retry(bad).await.unwrap());
     until_dead(&locks, bad).await;
@@ -84,11 +82,7 @@ async fn a_user_with_rights_for_locks_only_gets_an_error_with_the_missing_rights
     server.cli(&["ACL", "SETUSER", "locker", "-hset", "-zadd", "-hget"]);
     let shop = Shop::new(&locks);
     let guard = hold(&locks, 7).await;
-    let error = ship(&shop, 7, "refused".into(), Action::Succeed).await.unwrap_err();
-    assert!(
-        matches!(&error, ShopError::Lock(error) if error.is_unavailable()),
-        "{error:?}"
-    );
+    let error = assert_unavailable(&shop, 7).await;
     let text = error.to_string().to_lowercase();
     assert!(
         ["hset", "zadd", "hget"].iter().any(|command| text.contains(command)),

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
+use lock_runtime::jobs::{JobOutcome, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::Traces;
 use lock_tests::{Fixture, Proxy, TIMEOUT, each_backend, eventually, within};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use crate::support::{WorkerTask, ms, promptly};
+use crate::support::{WorkerTask, enqueue_with, ms, promptly};
 
 /// Job 0 asks the test to kill its worker.
 #[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
@@ -28,23 +28,11 @@ async fn batch(
     Ok(Outcome::Done(()))
 }
 
-/// Enqueues `call`, which needs the lock `key`.
-async fn enqueue<E: std::fmt::Debug>(
-    locks: &LockManager,
-    key: &str,
-    call: impl Future<Output = Result<Outcome<()>, E>>,
-) -> Ticket {
-    let guard = locks.lock(key).acquire().await.unwrap();
-    let ticket = call.await.unwrap().ticket().unwrap();
-    guard.release().await.unwrap();
-    ticket
-}
-
-async fn only_the_job_that_kills_its_workers_dies(fixture: Fixture, port: u16) {
+async fn run_poison_batch(fixture: Fixture, port: u16) {
     let (locks, kill) = (fixture.manager(), Arc::new(Notify::new()));
     let mut tickets = Vec::new();
     for number in 0..4 {
-        tickets.push(enqueue(locks, &format!("batch:{number}"), batch(locks, &kill, number)).await);
+        tickets.push(enqueue_with(locks, &format!("batch:{number}"), batch(locks, &kill, number)).await);
     }
     let workers = async {
         loop {
@@ -79,17 +67,10 @@ async fn only_the_job_that_kills_its_workers_dies(fixture: Fixture, port: u16) {
 }
 
 #[tokio::test]
-async fn only_the_job_that_kills_its_workers_dies_on_redis() {
-    let fixture = Fixture::redis().await;
-    let port = fixture.server().unwrap().port();
-    only_the_job_that_kills_its_workers_dies(fixture, port).await;
-}
-
-#[tokio::test]
-async fn only_the_job_that_kills_its_workers_dies_on_postgres() {
-    let fixture = Fixture::postgres().await;
-    let port = fixture.database().unwrap().port();
-    only_the_job_that_kills_its_workers_dies(fixture, port).await;
+async fn only_job_that_kills_workers_becomes_dead_letter() {
+    let (redis, postgres) = (Fixture::redis().await, Fixture::postgres().await);
+    let ports = (redis.server().unwrap().port(), postgres.database().unwrap().port());
+    tokio::join!(run_poison_batch(redis, ports.0), run_poison_batch(postgres, ports.1));
 }
 
 #[distributed_lock(key = "saga", on_conflict = "queue", delay = "10ms", manager = locks)]
@@ -136,7 +117,7 @@ async fn invoice(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()
 async fn failed_attempts_are_a_few_warnings_with_all_causes() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
     for number in 0..50 {
-        enqueue(&locks, &format!("invoice:{number}"), invoice(&locks, number)).await;
+        enqueue_with(&locks, &format!("invoice:{number}"), invoice(&locks, number)).await;
     }
     let worker = WorkerTask::start(locks.worker().state(locks.clone()));
     eventually("all jobs die", TIMEOUT, async || {

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_tests::{Proxy, RedisServer};
 
 use crate::functions::ship;
-use crate::support::{Action, Shop, WorkerTask, hold, key, until_done};
+use crate::support::{Action, Shop, WorkerTask, hold, key, old_worker, until_done, until_unsupported};
 
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -118,4 +119,18 @@ async fn a_worker_whose_server_is_away_does_not_run_against_the_wall() {
     assert!(worker.is_running());
     proxy.refuse(false);
     worker.stop().await;
+}
+
+#[tokio::test]
+async fn workers_do_not_poll_for_unsupported_jobs() {
+    let (_server, proxy, proxied, direct) = behind_proxy().await;
+    let shop = Shop::new(&direct);
+    let workers = [(); 3].map(|()| WorkerTask::start(old_worker(&shop, &proxied)));
+    for order in 0..20 {
+        shop.enqueue_free(order, "new", Action::Succeed).await;
+    }
+    until_unsupported(&direct, 20).await;
+    let requests = requests(&proxy).await;
+    assert!(requests <= 18, "{requests} requests of three workers in {WINDOW:?}");
+    join_all(workers.map(WorkerTask::stop)).await;
 }

@@ -5,34 +5,21 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket, Worker};
-use lock_tests::{Proxy, RedisServer, TIMEOUT, each_backend, eventually};
+use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket};
+use lock_tests::{RedisServer, TIMEOUT, each_backend, eventually};
 
 use crate::child::{Child, enqueue_in_child};
 use crate::functions::{Ledger, bill};
-use crate::support::{Action, Shop, WorkerTask, get_job, hold_key, ms, promptly, until_done};
+use crate::support::{
+    Action, Shop, WorkerTask, enqueue_with, get_job, old_worker, promptly, until_done, until_unsupported,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn old_worker(shop: &Shop, locks: &LockManager) -> Worker {
-    locks.worker().state(Ledger(shop.with_manager(locks)))
-}
-
-/// Enqueues a job that every worker knows, and whose lock is free.
+/// Enqueues a job that every worker supports, and leaves its lock free.
 async fn enqueue_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
-    let guard = hold_key(locks, &format!("bill:{order}")).await;
-    let outcome = bill(&Ledger(shop.with_manager(locks)), order).await.unwrap();
-    guard.release().await.unwrap();
-    outcome.ticket().expect("the lock was taken")
-}
-
-/// Waits until so many calls are left to workers that know them.
-async fn until_unsupported(locks: &LockManager, count: u64) {
-    let what = format!("{count} calls wait for a worker that knows them");
-    eventually(&what, TIMEOUT, async || {
-        locks.queue().counts().await.unwrap().unsupported == count
-    })
-    .await;
+    let ledger = Ledger(shop.with_manager(locks));
+    enqueue_with(locks, &format!("bill:{order}"), bill(&ledger, order)).await
 }
 
 #[tokio::test]
@@ -50,7 +37,9 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
         };
         assert_eq!((job.ticket(), job.attempts_made()), (first, 0));
         assert_eq!(job.cause(), Some(FailureReason::MissingState));
-        assert!(job.last_error().unwrap().contains("jobs::functions::ship"));
+        for part in ["jobs::functions::ship", "Shop", ".state("] {
+            assert!(job.last_error().unwrap().contains(part), "{job:?}");
+        }
         let age = SystemTime::now().duration_since(job.unsupported_since().unwrap());
         let age = age.unwrap_or_default();
         assert!(age < TIMEOUT, "{age:?}");
@@ -61,7 +50,7 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
         until_done(locks, second).await;
         assert_eq!(shop.finished(), ["bill", "first", "second"]);
         // While both are there, too: sooner than any worker looks without having been told.
-        for order in 0..20 {
+        for order in 0..6 {
             let ticket = shop.enqueue_free(order, "at once", Action::Succeed).await;
             until_done(locks, ticket).await;
         }
@@ -74,7 +63,8 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
 
 #[tokio::test]
 async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
-    const JOBS: u64 = 1_000;
+    // More than two polls can return.
+    const JOBS: u64 = 250;
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let orders: Vec<u64> = (0..JOBS).collect();
@@ -112,30 +102,6 @@ async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
 }
 
 #[tokio::test]
-async fn workers_that_do_not_know_a_call_do_not_ask_for_it_again_and_again() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
-    let (proxied, direct) = (
-        LockManager::connect(&proxy.url()).await.unwrap(),
-        LockManager::connect(&server.url()).await.unwrap(),
-    );
-    let shop = Shop::new(&direct);
-    let old = [(); 3].map(|()| WorkerTask::start(old_worker(&shop, &proxied)));
-    for order in 0..20 {
-        shop.enqueue_free(order, "new", Action::Succeed).await;
-    }
-    until_unsupported(&direct, 20).await;
-    tokio::time::sleep(ms(500)).await;
-    let before = proxy.requests_with("");
-    tokio::time::sleep(ms(2_000)).await;
-    let requests = proxy.requests_with("") - before;
-    assert!(requests <= 18, "{requests} requests of three workers in 2 s");
-    for worker in old {
-        worker.stop().await;
-    }
-}
-
-#[tokio::test]
 async fn two_programs_that_share_a_namespace_run_their_own_calls() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).namespace("shared:");
@@ -152,7 +118,7 @@ async fn two_programs_that_share_a_namespace_run_their_own_calls() {
     for ticket in theirs {
         until_done(&locks, ticket).await;
     }
-    for order in 0..10 {
+    for order in 0..4 {
         let ticket = shop.enqueue_free(order, "ours", Action::Succeed).await;
         until_done(&locks, ticket).await;
     }

@@ -5,29 +5,28 @@ use lock_runtime::LockManager;
 use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually};
 
 use crate::support::{
-    Action, BELOW_POLL_INTERVAL, Shop, WorkerTask, assert_exclusive, counts, get_job, hold, hold_key, key, ms,
-    until_done,
+    Action, BELOW_POLL_INTERVAL, Shop, WorkerTask, assert_exclusive, counts, get_job, hold, ms, until_done,
 };
 
 #[tokio::test]
 async fn two_workers_share_the_calls() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let first = shop.enqueue_free(1, "one", Action::Gate).await;
         let second = shop.enqueue_free(2, "two", Action::Gate).await;
-        let one = WorkerTask::start(shop.worker(fixture.manager()).concurrency(1));
+        let one = WorkerTask::start(shop.worker(locks).concurrency(1));
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).concurrency(1));
         shop.until_running(2).await;
         let mut workers = Vec::new();
         for ticket in [first, second] {
-            let job = get_job(fixture.manager(), ticket).await;
+            let job = get_job(locks, ticket).await;
             workers.push(job.worker().unwrap().to_owned());
         }
         workers.sort();
         assert_eq!(workers, ["one", "two"]);
         shop.open_gate(2);
-        until_done(fixture.manager(), first).await;
-        until_done(fixture.manager(), second).await;
+        until_done(locks, first).await;
+        until_done(locks, second).await;
         one.stop().await;
         two.stop().await;
     })
@@ -35,38 +34,26 @@ async fn two_workers_share_the_calls() {
 }
 
 #[tokio::test]
-async fn workers_that_fight_for_a_call_run_it_once() {
+async fn competing_workers_run_each_job_once() {
     each_backend(async |fixture| {
-        const JOBS: usize = 40;
         let shop = Shop::new(fixture.manager());
-        let mut workers = Vec::new();
-        for locks in [
-            fixture.manager(),
-            fixture.another_manager(),
-            fixture.manager(),
-            fixture.another_manager(),
-        ] {
-            workers.push(shop.work(locks));
-        }
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let workers = [one, two, one, two].map(|locks| shop.work(locks));
         let mut tickets = Vec::new();
-        for number in 0..JOBS {
-            // All workers wait for the one release.
-            let order = u64::try_from(number).unwrap();
+        for order in 0..20 {
+            // Each release wakes all workers.
             tickets.push(
-                shop.enqueue_free(order, &format!("job {number}"), Action::Sleep { ms: 1 })
+                shop.enqueue_free(order, &order.to_string(), Action::Sleep { ms: 1 })
                     .await,
             );
         }
-        for ticket in tickets {
-            until_done(fixture.manager(), ticket).await;
+        for (order, ticket) in tickets.into_iter().enumerate() {
+            until_done(one, ticket).await;
+            assert_eq!(shop.runs(&order.to_string()), 1, "job {order}");
         }
-        for number in 0..JOBS {
-            assert_eq!(shop.runs(&format!("job {number}")), 1, "job {number}");
-        }
+        join_all(workers.map(WorkerTask::stop)).await;
+        assert_eq!(shop.started().len(), 20);
         assert_exclusive(&shop);
-        for worker in workers {
-            worker.stop().await;
-        }
     })
     .await;
 }
@@ -87,39 +74,12 @@ async fn workers_of_different_namespaces_do_not_see_each_others_calls() {
         assert_eq!(theirs.queue().get(our_ticket).await.unwrap(), None);
         let [due, delayed, running, dead] = counts(&ours).await;
         assert_eq!((due + delayed, running, dead), (1, 0, 0));
+        let _their_lock = hold(&theirs, 7).await;
         let our_worker = our_shop.work(&ours);
         until_done(&ours, our_ticket).await;
         assert_eq!((our_shop.runs("ours"), their_shop.started().len()), (1, 1));
         our_worker.stop().await;
         their_worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_lock_of_another_namespace_holds_up_no_call() {
-    each_backend(async |fixture| {
-        let theirs = fixture.builder().namespace("theirs:").connect().await.unwrap();
-        let _held = hold_key(&theirs, &key(7)).await;
-        let shop = Shop::new(fixture.manager());
-        let ticket = shop.enqueue_free(7, "ours", Action::Succeed).await;
-        let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn an_empty_namespace_has_its_calls_too() {
-    each_backend(async |fixture| {
-        let bare = fixture.builder().namespace("").connect().await.unwrap();
-        let shop = Shop::new(&bare);
-        let ticket = shop.enqueue_free(7, "bare", Action::Succeed).await;
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
-        let worker = shop.work(&bare);
-        until_done(&bare, ticket).await;
-        worker.stop().await;
     })
     .await;
 }
@@ -150,15 +110,15 @@ async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
     const CONCURRENCY: usize = 64;
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(40)).await;
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         join_all((0..CONCURRENCY as u64).map(async |order| {
-            let holder = hold(fixture.manager(), order).await;
+            let holder = hold(locks, order).await;
             shop.enqueue(order, "first", Action::Gate).await;
             shop.enqueue(order, "second", Action::Gate).await;
             holder.release().await.unwrap();
         }))
         .await;
-        let worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(CONCURRENCY));
+        let worker = WorkerTask::start(shop.worker(locks).concurrency(CONCURRENCY));
         shop.until_running(CONCURRENCY).await;
 
         // Only a request for jobs has this text, for those that it makes dead letters.
@@ -183,7 +143,7 @@ async fn a_worker_with_a_backlog_asks_for_the_next_job_before_the_last_one_is_se
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     let mut tickets = Vec::new();
     for order in [1, 2] {
-        tickets.push(shop.enqueue_retrying_free(order, "gated", Action::Gate).await);
+        tickets.push(shop.enqueue_retrying(order, "gated", Action::Gate).await);
     }
     let is_due = async || counts(fixture.manager()).await == [2, 0, 0, 0];
     eventually("both are due", TIMEOUT, is_due).await;

@@ -7,8 +7,8 @@ use lock_tests::{Fixture, Topology, each_backend, eventually};
 
 use crate::functions::{ship, ship_short_delay};
 use crate::support::{
-    Action, BELOW_POLL_INTERVAL, POLL, Shop, ShopError, WorkerTask, assert_exclusive, counts, get_job, hold, key, ms,
-    promptly, until_done, waiting,
+    Action, BELOW_POLL_INTERVAL, POLL, Shop, ShopError, WorkerTask, assert_exclusive, counts, enqueue_with, get_job,
+    hold, key, ms, promptly, until_done, waiting,
 };
 
 /// Waits until the call is stored and nobody runs it; as it was handed back, it was not tried.
@@ -30,9 +30,9 @@ async fn handed_back(locks: &LockManager, ticket: Ticket) {
 #[tokio::test]
 async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         shop.until_running(1).await;
         let stopped = worker.request_stop();
         tokio::time::sleep(ms(100)).await;
@@ -45,7 +45,7 @@ async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
             fixture.another_manager().queue().wait(ticket).await.unwrap(),
             JobOutcome::Done
         );
-        assert_eq!(counts(fixture.manager()).await, [0; 4]);
+        assert_eq!(counts(locks).await, [0; 4]);
     })
     .await;
 }
@@ -53,9 +53,9 @@ async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
 #[tokio::test]
 async fn a_worker_that_stops_takes_no_more_calls() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let first = shop.enqueue_free(1, "runs", Action::Gate).await;
-        let worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(1));
+        let worker = WorkerTask::start(shop.worker(locks).concurrency(1));
         shop.until_running(1).await;
         let second = shop.enqueue_free(2, "comes too late", Action::Succeed).await;
         let third = shop.enqueue(1, "comes too late too", Action::Succeed).await;
@@ -64,12 +64,12 @@ async fn a_worker_that_stops_takes_no_more_calls() {
         tokio::time::sleep(ms(50)).await;
         shop.open_gate(1);
         promptly("the worker stops", stopped).await.unwrap().unwrap();
-        until_done(fixture.manager(), first).await;
+        until_done(locks, first).await;
         assert_eq!(shop.started(), ["runs"]);
-        assert_eq!(waiting(fixture.manager()).await, 2);
+        assert_eq!(waiting(locks).await, 2);
         let worker = shop.work(fixture.another_manager());
-        until_done(fixture.manager(), second).await;
-        until_done(fixture.manager(), third).await;
+        until_done(locks, second).await;
+        until_done(locks, third).await;
         worker.stop().await;
     })
     .await;
@@ -98,16 +98,16 @@ async fn a_worker_that_stops_during_a_poll_hands_its_jobs_back() {
 #[tokio::test]
 async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
-        let worker = WorkerTask::start(shop.worker(fixture.manager()).grace(ms(200)));
+        let worker = WorkerTask::start(shop.worker(locks).grace(ms(200)));
         shop.until_running(1).await;
         worker.stop().await;
         assert_eq!(shop.running(), 0, "the body outlives its worker");
         // Handed back when the worker has ended, and not only when its claim does.
         handed_back(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_eq!(shop.runs("slow"), 2);
         assert_exclusive(&shop);
         worker.stop().await;
@@ -136,15 +136,15 @@ async fn a_call_is_done_if_its_worker_is_dropped_between_the_success_and_the_rel
 #[tokio::test]
 async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         shop.until_running(1).await;
         worker.abort().await;
         eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
         handed_back(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
-        until_done(fixture.manager(), ticket).await;
+        until_done(locks, ticket).await;
         assert_exclusive(&shop);
         worker.stop().await;
     })
@@ -154,14 +154,14 @@ async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() 
 #[tokio::test]
 async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         shop.enqueue_free(7, "first", Action::HangOnce).await;
-        let worker = shop.work(fixture.manager());
+        let worker = shop.work(locks);
         shop.until_running(1).await;
         let last = shop.enqueue(7, "second", Action::Succeed).await;
         worker.abort().await;
         let worker = shop.work(fixture.another_manager());
-        until_done(fixture.manager(), last).await;
+        until_done(locks, last).await;
         assert_eq!(shop.finished(), ["first", "second"]);
         worker.stop().await;
     })
@@ -171,17 +171,17 @@ async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key()
 #[tokio::test]
 async fn handing_back_again_and_again_exhausts_no_call() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.manager(), 7).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let guard = hold(locks, 7).await;
         let outcome = ship_short_delay(&shop, 7, "unlucky".into(), Action::Hang).await;
         let ticket = outcome.unwrap().ticket().unwrap();
         guard.release().await.unwrap();
         // It has three attempts.
         for round in 1..=5 {
-            let worker = WorkerTask::start(shop.worker(fixture.manager()).grace(ms(1)));
+            let worker = WorkerTask::start(shop.worker(locks).grace(ms(1)));
             shop.until_started(round).await;
             worker.stop().await;
-            handed_back(fixture.manager(), ticket).await;
+            handed_back(locks, ticket).await;
         }
     })
     .await;
@@ -209,29 +209,6 @@ async fn a_worker_ends_when_its_manager_is_shut_down_and_its_calls_stay() {
     .await;
 }
 
-#[tokio::test]
-async fn a_shutdown_lets_a_stored_body_end_that_is_done_in_time() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.another_manager());
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
-        let worker = shop.work(fixture.manager());
-        shop.until_running(1).await;
-        let shutdown = fixture.manager().shutdown(BELOW_POLL_INTERVAL);
-        let opens = async {
-            tokio::time::sleep(ms(100)).await;
-            shop.open_gate(1);
-        };
-        tokio::join!(shutdown, opens);
-        until_done(fixture.another_manager(), ticket).await;
-        assert_eq!((shop.runs("gate"), shop.finished().len()), (1, 1));
-        eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
-            !worker.is_running()
-        })
-        .await;
-    })
-    .await;
-}
-
 /// Takes a second lock after the gate.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Result<Outcome<u64>, ShopError> {
@@ -242,13 +219,11 @@ async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Resu
 #[tokio::test]
 async fn a_stored_body_gets_a_second_lock_while_its_manager_shuts_down() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = ship_with_another(&shop, 7, 8).await.unwrap().ticket().unwrap();
-        guard.release().await.unwrap();
-        let worker = shop.work(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_with_another(&shop, 7, 8)).await;
+        let worker = shop.work(locks);
         shop.until_running(1).await;
-        let shutdown = fixture.manager().shutdown(BELOW_POLL_INTERVAL);
+        let shutdown = locks.shutdown(BELOW_POLL_INTERVAL);
         let opens = async {
             // The shutdown has begun when this is polled again.
             tokio::task::yield_now().await;

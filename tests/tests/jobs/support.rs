@@ -1,6 +1,7 @@
 //! Shared helpers: the state for all functions, test workers, and job outcomes.
 
 use std::collections::HashSet;
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -40,6 +41,11 @@ pub(crate) enum ShopError {
     Lock(#[from] LockError),
 }
 
+/// The action of a body that fails.
+pub(crate) fn fail() -> Action {
+    Action::Fail("no stock".into())
+}
+
 /// What a body does. It is stored with the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
@@ -71,18 +77,9 @@ pub(crate) struct Shop {
     shared: Arc<Shared>,
 }
 
-#[derive(Default)]
 struct Shared {
     journal: Mutex<Journal>,
-    gate: Gate,
-}
-
-struct Gate(Semaphore);
-
-impl Default for Gate {
-    fn default() -> Gate {
-        Gate(Semaphore::new(0))
-    }
+    gate: Semaphore,
 }
 
 #[derive(Default)]
@@ -107,7 +104,10 @@ impl Shop {
     pub(crate) fn new(locks: &LockManager) -> Shop {
         Shop {
             locks: locks.clone(),
-            shared: Arc::default(),
+            shared: Arc::new(Shared {
+                journal: Mutex::default(),
+                gate: Semaphore::new(0),
+            }),
         }
     }
 
@@ -135,39 +135,26 @@ impl Shop {
     /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_one_attempt`] if
     /// the body is to fail, so that it is dead then.
     pub(crate) async fn enqueue(&self, order: u64, name: &str, action: Action) -> Ticket {
-        let outcome = match action {
+        ticket_of(match action {
             Action::Fail(_) | Action::Panic(_) => {
                 functions::ship_one_attempt(self, order, name.to_owned(), action).await
             }
             _ => functions::ship(self, order, name.to_owned(), action).await,
-        };
-        match outcome.unwrap() {
-            Outcome::Queued(ticket) => ticket,
-            Outcome::Done(_) => panic!("{name} ran, though the lock of order {order} is taken"),
-        }
+        })
     }
 
-    /// As [`Shop::enqueue`], with [`functions::ship_many_attempts`].
-    pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> Ticket {
-        let outcome = functions::ship_many_attempts(self, order, name.to_owned(), action).await;
-        let ticket = outcome.unwrap().ticket();
-        ticket.unwrap_or_else(|| panic!("{name} ran, though the lock of order {order} is taken"))
-    }
-
-    /// As [`Shop::enqueue_retrying`] while a guard of this test is there, which is released again.
-    pub(crate) async fn enqueue_retrying_free(&self, order: u64, name: &str, action: Action) -> Ticket {
-        let guard = hold(&self.locks, order).await;
-        let ticket = self.enqueue_retrying(order, name, action).await;
-        guard.release().await.unwrap();
-        ticket
-    }
-
-    /// As [`Shop::enqueue`] while a guard of this test is there, which is released again.
+    /// Like [`Shop::enqueue`], but holds the lock itself meanwhile, and leaves it free.
     pub(crate) async fn enqueue_free(&self, order: u64, name: &str, action: Action) -> Ticket {
         let guard = hold(&self.locks, order).await;
         let ticket = self.enqueue(order, name, action).await;
         guard.release().await.unwrap();
         ticket
+    }
+
+    /// Like [`Shop::enqueue_free`], for a job that is retried often and soon.
+    pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> Ticket {
+        let call = functions::ship_many_attempts(self, order, name.to_owned(), action);
+        enqueue_with(&self.locks, &key(order), call).await
     }
 
     /// The names of the calls whose bodies began, in that order.
@@ -193,11 +180,6 @@ impl Shop {
     /// How many bodies were under way at most.
     pub(crate) fn max_running(&self) -> usize {
         self.shared.journal.lock().unwrap().max_running
-    }
-
-    /// What must never happen: a body without its lock, or beside another one for its order.
-    pub(crate) fn violations(&self) -> Vec<String> {
-        self.shared.journal.lock().unwrap().violations.clone()
     }
 
     /// From now on (`true`) the test holds the lock of this order: a body that is there is a
@@ -231,7 +213,7 @@ impl Shop {
 
     /// Lets so many bodies pass the gate, now or when they come.
     pub(crate) fn open_gate(&self, bodies: usize) {
-        self.shared.gate.0.add_permits(bodies);
+        self.shared.gate.add_permits(bodies);
     }
 
     /// What all bodies do. Gives the order.
@@ -241,7 +223,7 @@ impl Shop {
         match action {
             Action::Succeed => {}
             Action::Sleep { ms } => tokio::time::sleep(Duration::from_millis(*ms)).await,
-            Action::Gate => self.shared.gate.0.acquire().await.unwrap().forget(),
+            Action::Gate => self.shared.gate.acquire().await.unwrap().forget(),
             Action::Fail(text) => return Err(ShopError::Refused(text.clone())),
             Action::Panic(text) => panic!("{text}"),
             Action::Block { ms } => std::thread::sleep(Duration::from_millis(*ms)),
@@ -392,11 +374,62 @@ pub(crate) async fn waiting(locks: &LockManager) -> u64 {
 
 /// Nothing that must never happen did.
 pub(crate) fn assert_exclusive(shop: &Shop) {
-    assert_eq!(shop.violations(), [""; 0]);
+    let violations = shop.shared.journal.lock().unwrap().violations.clone();
+    assert_eq!(violations, [""; 0]);
 }
 
 /// Waits until a worker has tried the call and found its lock taken.
 pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
     let has_error = async || get_job(locks, ticket).await.last_error().is_some();
     eventually("a worker has found the lock held", TIMEOUT, has_error).await;
+}
+
+/// Makes `call` while the lock `key` is held, releases the lock, and returns the job's ticket.
+pub(crate) async fn enqueue_with<T, E: Debug>(
+    locks: &LockManager,
+    key: &str,
+    call: impl Future<Output = Result<Outcome<T>, E>>,
+) -> Ticket {
+    let guard = hold_key(locks, key).await;
+    let ticket = ticket_of(call.await);
+    guard.release().await.unwrap();
+    ticket
+}
+
+/// The ticket of a call that must have been enqueued.
+#[track_caller]
+pub(crate) fn ticket_of<T, E: Debug>(result: Result<Outcome<T>, E>) -> Ticket {
+    result
+        .unwrap()
+        .ticket()
+        .expect("the call ran, although its lock is held")
+}
+
+/// Asserts that a call fails as unavailable in time, and that its body does not run.
+pub(crate) async fn assert_unavailable(shop: &Shop, order: u64) -> LockError {
+    let call = functions::ship(shop, order, "unavailable".into(), Action::Succeed);
+    let result = within(UNAVAILABLE_WITHIN, "the call fails", call).await;
+    assert_eq!(shop.runs("unavailable"), 0);
+    match result {
+        Err(ShopError::Lock(error)) if error.is_unavailable() => error,
+        other => panic!("{other:?}"),
+    }
+}
+
+pub(crate) fn old_worker(shop: &Shop, locks: &LockManager) -> Worker {
+    locks.worker().state(Ledger(shop.with_manager(locks)))
+}
+
+/// Waits until so many calls are left to workers that know them.
+pub(crate) async fn until_unsupported(locks: &LockManager, count: u64) {
+    let what = format!("{count} calls wait for a worker that knows them");
+    eventually(&what, TIMEOUT, async || {
+        locks.queue().counts().await.unwrap().unsupported == count
+    })
+    .await;
+}
+
+/// A ticket of a call that never was.
+pub(crate) fn unknown_ticket() -> Ticket {
+    "3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a".parse().unwrap()
 }

@@ -9,7 +9,7 @@ use lock_tests::{TIMEOUT, each_backend, eventually};
 use tracing::Span;
 
 use crate::functions::{ship_short_delay, ship_traced};
-use crate::support::{Action, Shop, hold_key, until_dead, until_done};
+use crate::support::{Action, Shop, enqueue_with, fail, until_dead, until_done};
 
 /// The events that say this in any of their fields.
 fn events_with(text: &str) -> Vec<Traced> {
@@ -19,36 +19,16 @@ fn events_with(text: &str) -> Vec<Traced> {
 /// The spans around runs of this call's body, one for each run that has begun.
 fn runs(name: &str) -> Vec<Fields> {
     let of_the_body =
-        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("job") == name;
+        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("name") == name;
     let events = Traces::of_process().events(of_the_body);
     let run = |event: Traced| event.spans.into_iter().find(|(span, _)| *span == "job");
     events.into_iter().filter_map(run).map(|(_, fields)| fields).collect()
 }
 
-/// Enqueues a job under the name while its lock is held, then releases it.
+/// Enqueues a job with the key `traced:<name>`, and leaves its lock free.
 async fn enqueue_traced(locks: &LockManager, shop: &Shop, name: &str, action: Action) -> Ticket {
-    let guard = hold_key(locks, &format!("traced:{name}")).await;
-    let outcome = ship_traced(&shop.with_manager(locks), name.to_owned(), action)
-        .await
-        .unwrap();
-    guard.release().await.unwrap();
-    outcome.ticket().unwrap()
-}
-
-#[tokio::test]
-async fn storing_a_call_is_an_event_with_its_key_and_ticket() {
-    Traces::of_process();
-    each_backend(async |fixture| {
-        let (locks, name) = (fixture.manager(), format!("stored-{}", fixture.name()));
-        let shop = Shop::new(locks);
-        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
-        let events = events_with(&ticket.to_string());
-        let stored = events.iter().find(|event| event.fields.say("stored"));
-        let stored = stored.unwrap_or_else(|| panic!("nothing says that it was stored: {events:?}"));
-        assert_eq!(stored.fields.get("key"), format!("traced:{name}"));
-        assert_eq!(stored.fields.get("ticket"), ticket.to_string());
-    })
-    .await;
+    let call = ship_traced(shop, name.to_owned(), action);
+    enqueue_with(locks, &format!("traced:{name}"), call).await
 }
 
 #[tokio::test]
@@ -67,6 +47,13 @@ async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_bo
         assert_eq!(runs[0].get("function"), "jobs::functions::ship_traced");
         assert_eq!(runs[0].get("attempt"), "1");
         worker.stop().await;
+
+        let mut events = events_with(&ticket.to_string());
+        let enqueued = events.iter().find(|event| event.fields.say("job enqueued")).unwrap();
+        assert_eq!(enqueued.fields.get("key"), format!("traced:{name}"));
+        assert_eq!(enqueued.fields.get("ticket"), ticket.to_string());
+        events.extend(events_with(&format!("traced:{name}")));
+        assert!(!events.iter().any(Traced::is_warning), "{events:?}");
     })
     .await;
 }
@@ -92,7 +79,7 @@ async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
         let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
         let shop = Shop::new(locks);
         let worker = shop.work(locks);
-        let ticket = enqueue_traced(locks, &shop, &name, Action::Fail("no stock".into())).await;
+        let ticket = enqueue_traced(locks, &shop, &name, fail()).await;
         until_dead(locks, ticket).await;
         let warned = async || {
             let mut events = events_with("no stock");
@@ -110,24 +97,6 @@ async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
 }
 
 #[tokio::test]
-async fn a_call_that_goes_well_is_no_warning() {
-    Traces::of_process();
-    each_backend(async |fixture| {
-        let (locks, name) = (fixture.manager(), format!("quiet-{}", fixture.name()));
-        let shop = Shop::new(locks);
-        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
-        let worker = shop.work(locks);
-        until_done(locks, ticket).await;
-        worker.stop().await;
-        let mut events = events_with(&format!("traced:{name}"));
-        events.extend(events_with(&ticket.to_string()));
-        events.retain(|event| event.is_warning());
-        assert!(events.is_empty(), "{events:?}");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn redacted_keys_are_in_no_span_and_no_event() {
     Traces::of_process();
     each_backend(async |fixture| {
@@ -137,13 +106,13 @@ async fn redacted_keys_are_in_no_span_and_no_event() {
         let worker = shop.work(&locks);
         let good = enqueue_traced(&locks, &shop, &name, Action::Succeed).await;
         until_done(&locks, good).await;
-        let bad = enqueue_traced(&locks, &shop, &name, Action::Fail("no stock".into())).await;
+        let bad = enqueue_traced(&locks, &shop, &name, fail()).await;
         until_dead(&locks, bad).await;
         let panics = enqueue_traced(&locks, &shop, &name, Action::Panic("no sense".into())).await;
         until_dead(&locks, panics).await;
         worker.stop().await;
         assert!(!runs(&name).is_empty(), "nothing was traced, so this showed nothing");
-        assert!(!events_with(&bad.to_string()).is_empty() || !runs(&name).is_empty());
+
         let events = events_with(&key);
         assert!(events.is_empty(), "{events:?}");
         let spans = Traces::of_process().spans(|span| span.fields.say(&key));
@@ -221,17 +190,15 @@ async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let guard = hold_key(fixture.another_manager(), "order:9001").await;
-        let action = Action::Fail("no stock".into());
-        let outcome = ship_short_delay(&shop, 9001, "retried".into(), action).await.unwrap();
-        let ticket = outcome.ticket().unwrap().to_string();
-        guard.release().await.unwrap();
+        let call = ship_short_delay(&shop, 9001, "retried".into(), fail());
+        let ticket = enqueue_with(locks, "order:9001", call).await;
         let worker = shop.work(locks);
-        until_dead(locks, outcome.ticket().unwrap()).await;
+        until_dead(locks, ticket).await;
+        let ticket = ticket.to_string();
         let is_about = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans).contains(&ticket);
-        let told = || Traces::of_process().events(is_about).len();
+        let count = || Traces::of_process().events(is_about).len();
         // One for the storing, one at least for the attempts before the last, one for the end.
-        eventually("its attempts are told", TIMEOUT, async || told() >= 3).await;
+        eventually("its attempts are told", TIMEOUT, async || count() >= 3).await;
         worker.stop().await;
     })
     .await;
