@@ -2,13 +2,16 @@
 //! becomes a dead letter. A held lock uses no attempt. Tested in-process under tokio's paused
 //! clock, and briefly on every backend.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::jobs::{FailureReason, Job, JobOutcome, JobState, Outcome, Ticket};
-use lock_runtime::{LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, each_backend, eventually};
+use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
+use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, within};
+use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio::time::sleep;
 
 use crate::functions::{
     fail_by_default, ship_from_stock, ship_one_early_attempt, ship_seven_attempts, ship_short_delay,
@@ -271,4 +274,65 @@ async fn being_woken_too_early_costs_no_attempt() {
         worker.stop().await;
     })
     .await;
+}
+
+/// Job 0 asks the test to kill its worker.
+#[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
+async fn batch(
+    #[state] locks: &LockManager,
+    #[state] kill: &Arc<Notify>,
+    number: u32,
+) -> Result<Outcome<()>, LockError> {
+    if number == 0 {
+        sleep(ms(100)).await;
+        kill.notify_one();
+        std::future::pending::<()>().await;
+    }
+    sleep(ms(700)).await;
+    Ok(Outcome::Done(()))
+}
+
+async fn run_poison_batch(fixture: Fixture, port: u16) {
+    let (locks, kill) = (fixture.manager(), Arc::new(Notify::new()));
+    let mut tickets = Vec::new();
+    for number in 0..4 {
+        tickets.push(enqueue_with(locks, &format!("batch:{number}"), batch(locks, &kill, number)).await);
+    }
+    let workers = async {
+        loop {
+            let proxy = Proxy::to_port(port);
+            let url = fixture
+                .url()
+                .replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+            let own = LockManager::connect(url).await.unwrap();
+            let worker = WorkerTask::start(
+                own.worker()
+                    .job_ttl(ms(1_000))
+                    .state(own.clone())
+                    .state(Arc::clone(&kill)),
+            );
+            kill.notified().await;
+            proxy.refuse(true);
+            proxy.cut();
+            worker.abort().await;
+        }
+    };
+    let queue = locks.queue();
+    let outcomes = join_all(tickets.iter().map(async |ticket| queue.wait(*ticket).await.unwrap()));
+    let outcomes = tokio::select! {
+        outcomes = within(TIMEOUT * 2, "the jobs end", outcomes) => outcomes,
+        () = workers => unreachable!(),
+    };
+    assert!(matches!(outcomes[0], JobOutcome::Dead { .. }), "{outcomes:?}");
+    assert!(
+        outcomes[1..].iter().all(|outcome| *outcome == JobOutcome::Done),
+        "{outcomes:?}"
+    );
+}
+
+#[tokio::test]
+async fn only_job_that_kills_workers_becomes_dead_letter() {
+    let (redis, postgres) = (Fixture::redis().await, Fixture::postgres().await);
+    let ports = (redis.server().unwrap().port(), postgres.database().unwrap().port());
+    tokio::join!(run_poison_batch(redis, ports.0), run_poison_batch(postgres, ports.1));
 }

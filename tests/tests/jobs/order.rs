@@ -1,9 +1,8 @@
-//! Jobs for one key run in enqueue order. Jobs for different keys run concurrently, up to the
-//! worker's limit.
+//! Jobs for one key run in enqueue order, and do not delay jobs for other keys.
 
-use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
+use lock_tests::{Fixture, each_backend};
 
-use crate::functions::{ship, ship_short_delay};
+use crate::functions::{ship, ship_by_default, ship_short_delay, ship_with_receipt};
 use crate::support::{
     Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, ticket_of, until_dead, until_done, until_postponed,
 };
@@ -61,49 +60,6 @@ async fn the_order_stands_for_each_of_many_keys() {
         assert_exclusive(&shop);
         one.stop().await;
         two.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let mut tickets = Vec::new();
-        for order in 0..6 {
-            tickets.push(shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await);
-        }
-        let worker = shop.worker(locks).concurrency(3);
-        let worker = WorkerTask::start(worker);
-        // Each body that ends makes room for one more.
-        for started in 3..=6 {
-            shop.until_started(started).await;
-            shop.open_gate(1);
-        }
-        shop.open_gate(2);
-        for ticket in tickets {
-            until_done(locks, ticket).await;
-        }
-        assert_eq!(shop.max_running(), 3);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn sixteen_bodies_run_at_once_unless_set() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        for order in 0..18 {
-            shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
-        }
-        let worker = shop.work(fixture.manager());
-        shop.until_running(16).await;
-        assert_eq!(counts(fixture.another_manager()).await[2], 16);
-        shop.open_gate(18);
-        eventually("all jobs finish", TIMEOUT, async || shop.finished().len() == 18).await;
-        assert_eq!(shop.max_running(), 16);
-        worker.stop().await;
     })
     .await;
 }
@@ -188,4 +144,28 @@ async fn the_order_stands_when_logical_replication_has_left_the_sequence_behind(
     until_done(fixture.manager(), last.unwrap()).await;
     assert_eq!(shop.started(), names);
     worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_finds_all_functions_by_itself() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let guard = hold(fixture.another_manager(), 7).await;
+        shop.enqueue(7, "ship", Action::Succeed).await;
+        ship_short_delay(&shop, 7, "ship soon".into(), Action::Succeed)
+            .await
+            .unwrap();
+        ship_by_default(&shop, 7).await.unwrap();
+        ship_with_receipt(&shop, 7).await.unwrap();
+        let last = shop.enqueue(7, "last", Action::Succeed).await;
+        let worker = shop.work(locks);
+        guard.release().await.unwrap();
+        until_done(locks, last).await;
+        assert_eq!(
+            shop.finished(),
+            ["ship", "ship soon", "by default", "with receipt", "last"]
+        );
+        worker.stop().await;
+    })
+    .await;
 }

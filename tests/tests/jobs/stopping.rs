@@ -3,7 +3,7 @@
 
 use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
 use lock_runtime::{LockManager, distributed_lock};
-use lock_tests::{Fixture, Topology, each_backend, eventually};
+use lock_tests::{Fixture, Topology, each_backend, eventually, spawn};
 
 use crate::functions::{ship, ship_short_delay};
 use crate::support::{
@@ -236,6 +236,36 @@ async fn a_stored_body_gets_a_second_lock_while_its_manager_shuts_down() {
             !worker.is_running()
         })
         .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;
+        let worker = shop.worker(fixture.another_manager());
+        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+        let thread = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.unwrap();
+            runtime.block_on(async {
+                let worker = spawn(worker.run_until(std::future::pending::<()>()));
+                // When the runtime ends, the worker does too, in the middle of everything.
+                let _ = stopped.await;
+                drop(worker);
+            });
+        });
+        shop.until_running(1).await;
+        stop.send(()).unwrap();
+        tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
+        eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
+        // Long before its claim is over.
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
+        assert_exclusive(&shop);
+        worker.stop().await;
     })
     .await;
 }

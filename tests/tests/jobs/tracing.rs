@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use lock_runtime::LockManager;
-use lock_runtime::jobs::{Ticket, TracePropagation};
+use lock_runtime::jobs::{Outcome, Ticket, TracePropagation};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::{Fields, Traced, Traces};
 use lock_tests::{TIMEOUT, each_backend, eventually};
 use tracing::Span;
 
 use crate::functions::{ship_short_delay, ship_traced};
-use crate::support::{Action, Shop, enqueue_with, fail, until_dead, until_done};
+use crate::support::{Action, Shop, WorkerTask, enqueue_with, fail, until_dead, until_done};
 
 /// The events that say this in any of their fields.
 fn events_with(text: &str) -> Vec<Traced> {
@@ -202,4 +202,34 @@ async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
         worker.stop().await;
     })
     .await;
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvoiceError {
+    #[error("the invoice was not written")]
+    Write(#[source] std::io::Error),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+}
+
+#[distributed_lock(key = "invoice:<number>", on_conflict = "queue", delay = "1ms", attempts = 3, manager = locks)]
+async fn invoice(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, InvoiceError> {
+    Err(InvoiceError::Write(std::io::Error::other("the printer is on fire")))
+}
+
+#[tokio::test]
+async fn failed_attempts_are_a_few_warnings_with_all_causes() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    for number in 0..50 {
+        enqueue_with(&locks, &format!("invoice:{number}"), invoice(&locks, number)).await;
+    }
+    let worker = WorkerTask::start(locks.worker().state(locks.clone()));
+    eventually("all jobs die", TIMEOUT, async || {
+        locks.queue().counts().await.unwrap().dead == 50
+    })
+    .await;
+    worker.stop().await;
+    let chain = "the invoice was not written: the printer is on fire";
+    let warnings = traces.events(|event| event.level == tracing::Level::WARN && event.fields.say(chain));
+    assert!((1..=4).contains(&warnings.len()), "{}", warnings.len());
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn};
+use lock_tests::{Fixture, each_backend, spawn};
 use tokio::time::sleep;
 
 use crate::functions::{ship, ship_short_delay};
@@ -126,27 +126,5 @@ async fn a_waiting_worker_whose_connections_are_cut_is_woken_all_the_same() {
     }
     guard.release().await.unwrap();
     until_done(locks, ticket).await;
-    worker.stop().await;
-}
-
-#[tokio::test]
-async fn a_worker_goes_on_when_the_server_was_away() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-    let first = shop.enqueue_retrying(7, "before", Action::Succeed).await;
-    server.pause();
-    let worker = shop.work(fixture.another_manager());
-    // As long as any request waits for its answer.
-    locks.queue().counts().await.unwrap_err();
-    assert!(worker.is_running());
-    server.resume();
-    let queue = locks.queue();
-    eventually("the call has run", TIMEOUT, async || {
-        queue.get(first).await.is_ok_and(|call| call.is_none())
-    })
-    .await;
-    let second = shop.enqueue_retrying(7, "after", Action::Succeed).await;
-    until_done(locks, second).await;
     worker.stop().await;
 }

@@ -1,13 +1,14 @@
-//! A call is enqueued if, and only if, its lock is held.
+//! When a call becomes a job, and what its caller gets.
 
-use lock_runtime::LockManager;
 use lock_runtime::jobs::{JobState, Outcome, Ticket};
-use lock_tests::{Fixture, RedisServer, Stopwatch, TIMEOUT, each_backend, eventually, within};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::{DropPoint, Stopwatch, TIMEOUT, drop_at, each_backend, poll_until};
+use tokio::sync::mpsc;
 
-use crate::functions::{Receipt, ship, ship_by_default, ship_short_delay, ship_with_receipt};
+use crate::functions::{Receipt, ship, ship_by_default, ship_short_delay, ship_traced, ship_with_receipt};
 use crate::support::{
-    Action, BELOW_POLL_INTERVAL, Shop, ShopError, UNAVAILABLE_WITHIN, assert_unavailable, counts, fail, get_job, hold,
-    key, promptly, unknown_ticket, until_done,
+    Action, BELOW_POLL_INTERVAL, Shop, ShopError, WorkerTask, assert_exclusive, assert_unavailable, counts, fail,
+    get_job, hold, key, promptly, unknown_ticket, until_done, waiting,
 };
 
 #[tokio::test]
@@ -129,40 +130,6 @@ async fn a_job_leaves_the_holder_alone() {
 }
 
 #[tokio::test]
-async fn a_backend_that_hangs_is_unavailable_within_5_s_and_nothing_is_stored() {
-    let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let _held = hold(fixture.another_manager(), 7).await;
-    server.pause();
-    assert_unavailable(&shop, 7).await;
-    server.resume();
-    // What is answered now comes after whatever the call left on its way.
-    let locks = fixture.builder().connect().await.unwrap();
-    assert_eq!(counts(&locks).await, [0; 4]);
-    assert_eq!(shop.started(), [""; 0]);
-}
-
-#[tokio::test]
-async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
-    let mut server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
-    let shop = Shop::new(&locks);
-    server.kill();
-    assert_unavailable(&shop, 7).await;
-    assert_eq!(shop.started(), [""; 0]);
-    let error = within(UNAVAILABLE_WITHIN, "counting fails", locks.queue().counts())
-        .await
-        .unwrap_err();
-    assert!(error.is_unavailable(), "{error:?}");
-    server.restart();
-    eventually("the manager is back", TIMEOUT, async || {
-        locks.queue().counts().await.is_ok()
-    })
-    .await;
-    assert_eq!(counts(&locks).await, [0; 4]);
-}
-
-#[tokio::test]
 async fn a_manager_that_is_shut_down_stores_nothing() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
@@ -184,4 +151,142 @@ fn a_ticket_survives_its_text_and_its_json() {
     let error = "42".parse::<Ticket>().unwrap_err();
     assert!(error.to_string().contains("UUID"), "{error}");
     serde_json::from_str::<Ticket>("\"42\"").unwrap_err();
+}
+
+#[tokio::test]
+async fn keys_of_odd_letters_have_their_calls() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let worker = shop.work(fixture.another_manager());
+        for name in ["a b", "{x}", "a*b?[c]", "new\nline", "100%", "\\\"'", "Größe", "}{"] {
+            // Another call with that name says what its key is.
+            let outcome = ship_traced(&shop, name.to_owned(), Action::Gate);
+            let mut outcome = Box::pin(outcome);
+            poll_until(&mut outcome, shop.until_running(1)).await;
+            let stored = ship_traced(&shop, name.to_owned(), Action::Succeed).await.unwrap();
+            let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} is not taken"));
+            shop.open_gate(1);
+            outcome.await.unwrap();
+            until_done(locks, ticket).await;
+        }
+        assert_eq!(counts(locks).await, [0; 4]);
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn calls_stored_in_this_process_live_as_long_as_it_does() {
+    const URL: &str = "memory://as-long-as-the-process";
+    let locks = LockManager::connect(URL).await.unwrap();
+    let shop = Shop::new(&locks);
+    let guard = hold(&locks, 7).await;
+    let ticket = shop.enqueue(7, "later", Action::Succeed).await;
+    guard.release().await.unwrap();
+    locks.shutdown(TIMEOUT).await;
+    // Nobody is left who has anything to do with it.
+    drop((shop, locks));
+
+    let locks = LockManager::connect(URL).await.unwrap();
+    assert_eq!(counts(&locks).await, [0, 1, 0, 0]);
+    let shop = Shop::new(&locks);
+    let worker = shop.work(&locks);
+    until_done(&locks, ticket).await;
+    assert_eq!(shop.finished(), ["later"]);
+    worker.stop().await;
+}
+
+#[distributed_lock(key = "saga", on_conflict = "queue", delay = "10ms", manager = locks)]
+async fn saga(
+    #[state] locks: &LockManager,
+    #[state] steps: &mpsc::UnboundedSender<u32>,
+    step: u32,
+) -> Result<(), LockError> {
+    if step < 3 {
+        Box::pin(saga(locks, steps, step + 1)).await?;
+    }
+    steps.send(step).unwrap();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_body_can_enqueue_the_next_step_for_its_own_key() {
+    each_backend(async |fixture| {
+        let (locks, (steps, mut done)) = (fixture.manager(), mpsc::unbounded_channel());
+        let worker = WorkerTask::start(locks.worker().state(locks.clone()).state(steps.clone()));
+        saga(locks, &steps, 1).await.unwrap();
+        for step in 1..=3 {
+            assert_eq!(promptly("a step", done.recv()).await, Some(step));
+        }
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let guard = hold(fixture.another_manager(), 7).await;
+        let (mut tickets, mut gave_up) = (0, 0);
+        for point in DropPoint::all().take(15) {
+            let call = ship(&shop, 7, format!("job {point:?}"), Action::Succeed);
+            match drop_at(point, call).await {
+                Some(outcome) => tickets += u64::from(outcome.unwrap().ticket().is_some()),
+                None => gave_up += 1,
+            }
+        }
+        assert!(tickets > 0 && gave_up > 0, "{tickets}, {gave_up}");
+        let last = shop.enqueue(7, "last", Action::Succeed).await;
+        let stored = waiting(locks).await;
+        assert!(stored > tickets && stored <= tickets + gave_up + 1, "{stored} calls");
+        let worker = shop.work(locks);
+        guard.release().await.unwrap();
+        until_done(locks, last).await;
+        let mut ended = shop.finished();
+        ended.sort();
+        ended.dedup();
+        assert_eq!(
+            ended.len(),
+            shop.started().len(),
+            "a call ran twice: {:?}",
+            shop.started()
+        );
+        assert_exclusive(&shop);
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_caller_that_gives_up_leaves_the_lock_alone() {
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        for point in DropPoint::all().take(15) {
+            drop(drop_at(point, ship(&shop, 7, "job".into(), Action::Sleep { ms: 5 })).await);
+            // It waits for less than the ttl.
+            hold(fixture.another_manager(), 7).await.release().await.unwrap();
+        }
+        assert_eq!(counts(fixture.manager()).await, [0; 4]);
+    })
+    .await;
+}
+
+#[test]
+fn a_call_outlives_the_runtime_of_its_caller() {
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap()
+    };
+    runtime().block_on(each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let guard = hold(fixture.another_manager(), 7).await;
+        let caller = shop.clone();
+        let thread = std::thread::spawn(move || runtime().block_on(caller.enqueue(7, "job", Action::Succeed)));
+        let ticket = tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
+        guard.release().await.unwrap();
+        let worker = shop.work(locks);
+        until_done(locks, ticket).await;
+        worker.stop().await;
+    }));
 }

@@ -1,0 +1,144 @@
+//! A worker's lease on a job: it is renewed while the body runs, and a worker that lost it does not
+//! run the job.
+
+use std::time::Duration;
+
+use lock_runtime::LockManager;
+use lock_runtime::jobs::JobState;
+use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, each_backend, eventually, eventually_blocking};
+
+use crate::child::{Child, enqueue_in_child, job_count, record};
+use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, until_done};
+
+/// Shorter than each body here.
+const LEASE: Duration = ms(3_000);
+
+#[tokio::test]
+async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
+        let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
+        shop.until_running(1).await;
+        let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+        let queue = locks.queue();
+        while let Some(job) = queue.get(ticket).await.unwrap() {
+            let stands = (job.state(), job.worker(), job.attempts_made());
+            assert_eq!(stands, (JobState::Running, Some("one"), 0));
+            tokio::time::sleep(ms(20)).await;
+        }
+        until_done(locks, ticket).await;
+        assert_eq!(shop.runs("slow"), 1);
+        assert_exclusive(&shop);
+        one.stop().await;
+        two.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
+        let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
+        let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
+        until_done(locks, ticket).await;
+        assert_eq!(shop.runs("busy"), 1);
+        assert_exclusive(&shop);
+        one.stop().await;
+        two.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
+    let fixture = Fixture::redis().await;
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
+    let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
+    // On a runtime of its own, of one thread.
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let thread = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(busy.run_until(stopped))
+    });
+    shop.until_started(1).await;
+    let other = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
+    until_done(locks, ticket).await;
+    assert_eq!(shop.runs("busy"), 1);
+    assert_exclusive(&shop);
+    let _ = stop.send(());
+    tokio::task::spawn_blocking(|| thread.join())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    other.stop().await;
+}
+
+#[test]
+fn a_worker_that_slept_for_longer_than_its_claim_neither_ends_nor_repeats_what_another_one_did() {
+    let server = RedisServer::start();
+    let namespace = "sleeper:";
+    let tickets = enqueue_in_child(&server, namespace, 1, &["job", "next"]);
+    let mut sleeper = Child::work_gated(&server.url(), &server, namespace);
+    assert_eq!(sleeper.line(), "begins job");
+    sleeper.pause();
+    let survivor = Child::work(&server.url(), &server, namespace);
+    eventually_blocking("another one did it", TIMEOUT, || job_count(&server, namespace) == 0);
+    assert_eq!(
+        record(&server, namespace),
+        ["begins job", "begins job", "ends job", "begins next", "ends next"]
+    );
+    sleeper.resume();
+    sleeper.open_gate();
+    // It finds its lease lost, and its call ended; it works on.
+    survivor.finish();
+    let third = enqueue_in_child(&server, namespace, 1, &["third"]);
+    assert_eq!((tickets.len(), third.len()), (2, 1));
+    sleeper.open_gate();
+    eventually_blocking("the sleeper works on", TIMEOUT, || {
+        sleeper.open_gate();
+        job_count(&server, namespace) == 0
+    });
+    let record = record(&server, namespace);
+    let started = |name: &str| record.iter().filter(|line| **line == format!("begins {name}")).count();
+    assert_eq!(
+        (started("job"), started("next"), started("third")),
+        (2, 1, 1),
+        "{record:?}"
+    );
+    sleeper.finish();
+}
+
+#[tokio::test]
+async fn a_worker_that_was_cut_off_before_the_body_does_not_run_what_another_one_has_done() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let cut_off = LockManager::connect(&proxy.url()).await.unwrap();
+    let direct = LockManager::connect(&server.url()).await.unwrap();
+    let shop = Shop::new(&direct);
+    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
+    eventually("its time has come", TIMEOUT, async || counts(&direct).await[0] == 1).await;
+    // It claims the call, and asks for the lock; that does not arrive until it has lost its claim.
+    proxy.freeze_before_the(1, "lock:order:7");
+    let late = WorkerTask::start(shop.worker(&cut_off).job_ttl(ms(500)));
+    eventually("it asks for the lock", TIMEOUT, async || proxy.is_frozen()).await;
+    let claimed = direct.queue().get(ticket).await.unwrap().unwrap();
+    assert!(claimed.lease_expires_at().is_some(), "{claimed:?}");
+    let other = shop.work(&direct);
+    until_done(&direct, ticket).await;
+    other.stop().await;
+    let before = proxy.requests_with("lock:order:7");
+    proxy.thaw();
+    let released = async || {
+        let asked_again = proxy.requests_with("lock:order:7") > before;
+        asked_again && direct.inspect("order:7").await.unwrap().is_none()
+    };
+    eventually("it has given the lock back", TIMEOUT, released).await;
+    late.stop().await;
+    assert_eq!(shop.runs("job"), 1);
+    assert_exclusive(&shop);
+}

@@ -1,0 +1,252 @@
+//! A server that rejects requests, hangs or is down: enqueuing fails as unavailable, and workers
+//! continue when it recovers.
+
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_runtime::jobs::{FailureReason, JobOutcome};
+use lock_tests::server::unused_port;
+use lock_tests::{Fixture, RedisServer, TIMEOUT, eventually, within};
+
+use crate::functions::ship_short_hold;
+use crate::support::{
+    Action, BELOW_POLL_INTERVAL, Shop, UNAVAILABLE_WITHIN, WorkerTask, assert_exclusive, assert_unavailable, counts,
+    fail, hold, hold_key, ms, until_dead, until_done, until_postponed, waiting,
+};
+
+fn exhaust_memory(server: &RedisServer) {
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    assert!(server.try_cli(&["SET", "a", "b"]).unwrap_err().contains("OOM"));
+}
+
+fn restore_memory(server: &RedisServer) {
+    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+}
+
+#[tokio::test]
+async fn storing_is_unavailable_when_the_server_is_out_of_memory_and_nothing_is_stored() {
+    let fixture = Fixture::redis().await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let _held = hold(fixture.another_manager(), 7).await;
+    exhaust_memory(server);
+    assert_unavailable(&shop, 7).await;
+    restore_memory(server);
+    assert_eq!(counts(fixture.manager()).await, [0; 4]);
+    shop.enqueue(7, "stored", Action::Succeed).await;
+    assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
+    let fixture = Fixture::redis().await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let _held = hold(fixture.another_manager(), 7).await;
+    // The lock may be asked for; what may not be written are the keys of the queue.
+    let command = "ACL SETUSER default reset on nopass ~lock:order:* ~lock:distributed-lock:fence* &* +@all";
+    server.cli(&command.split(' ').collect::<Vec<_>>());
+    let locks = fixture.builder().connect().await.unwrap();
+    assert_unavailable(&shop.with_manager(&locks), 7).await;
+}
+
+#[tokio::test]
+async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
+    let fixture = Fixture::redis().await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
+    // It is kept also on a machine that is paused for a second.
+    let lease = ms(1_500);
+    let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
+    shop.until_running(1).await;
+    exhaust_memory(server);
+    let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(lease));
+    let claimed = async || {
+        let job = fixture.manager().queue().get(ticket).await.unwrap().unwrap();
+        assert_eq!((job.worker(), job.attempts_made()), (Some("one"), 0));
+        job.lease_expires_at().unwrap()
+    };
+    // Kept for longer than one lease.
+    let end = claimed().await + 2 * lease;
+    eventually("it is kept", TIMEOUT, async || claimed().await > end).await;
+    shop.open_gate(1);
+    until_done(fixture.manager(), ticket).await;
+    assert_eq!(shop.runs("slow"), 1);
+    restore_memory(server);
+    one.stop().await;
+    two.stop().await;
+}
+
+#[tokio::test]
+async fn waiting_calls_run_when_the_server_has_memory_again() {
+    let fixture = Fixture::redis().await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let good = shop.enqueue_retrying(7, "good", Action::Succeed).await;
+    let bad = shop.enqueue_free(8, "bad", fail()).await;
+    exhaust_memory(server);
+    let worker = shop.work(fixture.manager());
+    assert_unavailable(&shop, 9).await;
+    until_postponed(fixture.manager(), bad).await;
+    assert_eq!(shop.started(), [""; 0]);
+    restore_memory(server);
+    let ended = async || waiting(fixture.another_manager()).await == 0;
+    eventually("both have ended", TIMEOUT, ended).await;
+    until_done(fixture.manager(), good).await;
+    // The outage has not used its only attempt.
+    assert_eq!(
+        until_dead(fixture.manager(), bad).await.cause(),
+        Some(FailureReason::Failed)
+    );
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_server_that_is_a_replica_now_is_unavailable_and_runs_the_calls_when_it_is_none() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
+    server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
+    let worker = shop.work(&locks);
+    assert_unavailable(&shop, 9).await;
+    assert_eq!(shop.started(), [""; 0]);
+    server.cli(&["REPLICAOF", "NO", "ONE"]);
+    let queue = locks.queue();
+    eventually("the call has run", TIMEOUT, async || {
+        queue.get(ticket).await.is_ok_and(|job| job.is_none())
+    })
+    .await;
+    until_done(&locks, ticket).await;
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_stops_in_time_though_its_server_hangs() {
+    let fixture = Fixture::redis().await;
+    let server = fixture.server().unwrap();
+    let shop = Shop::new(fixture.manager());
+    let worker = shop.worker(fixture.manager()).grace(ms(500));
+    let worker = WorkerTask::start(worker);
+    let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
+    shop.until_running(1).await;
+    server.pause();
+    shop.open_gate(1);
+    let started = Instant::now();
+    worker.stop().await;
+    assert!(started.elapsed() < BELOW_POLL_INTERVAL);
+    server.resume();
+    // Told late, or not at all: then it runs once more when its claim is over.
+    let locks = fixture.another_manager();
+    let queue = locks.queue();
+    eventually("the server answers", TIMEOUT, async || queue.get(ticket).await.is_ok()).await;
+    assert_eq!(shop.finished(), ["job"]);
+}
+
+#[tokio::test]
+async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_at_once() {
+    let server = RedisServer::start();
+    let builder = || LockManager::builder().url(server.url());
+    let (one, two) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
+    let shop = Shop::new(&one);
+    let mut tickets = Vec::new();
+    for order in 0..3 {
+        let guard = hold_key(&one, &format!("brief:{order}")).await;
+        for number in 0..3 {
+            let call = ship_short_hold(&shop, order, format!("{order}: {number}"), Action::Sleep { ms: 100 });
+            tickets.push(call.await.unwrap().ticket().unwrap());
+        }
+        guard.release().await.unwrap();
+    }
+    let workers = [&one, &two].map(|locks| {
+        let worker = shop.worker(locks).job_ttl(ms(500));
+        WorkerTask::start(worker)
+    });
+    shop.until_started(2).await;
+    server.pause();
+    // Locks and claims are over by then.
+    tokio::time::sleep(ms(1_500)).await;
+    server.resume();
+    let queue = one.queue();
+    for ticket in tickets {
+        let ended = async || {
+            let end = queue.wait(ticket).await;
+            matches!(end, Ok(JobOutcome::Done | JobOutcome::Dead { .. }))
+        };
+        eventually("the call has ended", TIMEOUT, ended).await;
+    }
+    assert_exclusive(&shop);
+    let [due, delayed, running, _] = counts(&one).await;
+    assert_eq!((due, delayed, running), (0, 0, 0));
+    join_all(workers.map(WorkerTask::stop)).await;
+}
+
+#[tokio::test]
+async fn a_backend_that_hangs_is_unavailable_within_5_s_and_nothing_is_stored() {
+    let fixture = Fixture::redis().await;
+    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+    let _held = hold(fixture.another_manager(), 7).await;
+    server.pause();
+    assert_unavailable(&shop, 7).await;
+    server.resume();
+    // What is answered now comes after whatever the call left on its way.
+    let locks = fixture.builder().connect().await.unwrap();
+    assert_eq!(counts(&locks).await, [0; 4]);
+    assert_eq!(shop.started(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
+    let mut server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    server.kill();
+    assert_unavailable(&shop, 7).await;
+    assert_eq!(shop.started(), [""; 0]);
+    let error = within(UNAVAILABLE_WITHIN, "counting fails", locks.queue().counts())
+        .await
+        .unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+    server.restart();
+    eventually("the manager is back", TIMEOUT, async || {
+        locks.queue().counts().await.is_ok()
+    })
+    .await;
+    assert_eq!(counts(&locks).await, [0; 4]);
+}
+
+#[tokio::test]
+async fn a_worker_goes_on_when_the_server_was_away() {
+    let fixture = Fixture::redis().await;
+    let server = fixture.server().unwrap();
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let first = shop.enqueue_retrying(7, "before", Action::Succeed).await;
+    server.pause();
+    let worker = shop.work(fixture.another_manager());
+    // As long as any request waits for its answer.
+    locks.queue().counts().await.unwrap_err();
+    assert!(worker.is_running());
+    server.resume();
+    let queue = locks.queue();
+    eventually("the call has run", TIMEOUT, async || {
+        queue.get(first).await.is_ok_and(|call| call.is_none())
+    })
+    .await;
+    let second = shop.enqueue_retrying(7, "after", Action::Succeed).await;
+    until_done(locks, second).await;
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_starts_while_its_backend_is_away_and_works_when_it_comes_back() {
+    let mut server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    server.kill();
+    let worker = shop.work(&locks);
+    tokio::time::sleep(ms(300)).await;
+    assert!(worker.is_running());
+    server.restart();
+    let other = LockManager::connect(&server.url()).await.unwrap();
+    let ticket = shop.with_manager(&other).enqueue_free(7, "job", Action::Succeed).await;
+    until_done(&other, ticket).await;
+    worker.stop().await;
+}

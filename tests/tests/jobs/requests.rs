@@ -1,0 +1,258 @@
+//! The requests that workers and callers send: few when idle, pipelined when busy.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, eventually};
+
+use crate::functions::{ship, ship_short_delay, ship_short_hold};
+use crate::support::{
+    Action, BELOW_POLL_INTERVAL, POLL, Shop, WorkerTask, assert_exclusive, counts, fail, hold, hold_key, key, ms,
+    old_worker, until_dead, until_done, until_postponed, until_unsupported,
+};
+
+/// What is looked at.
+const WINDOW: Duration = Duration::from_secs(2);
+
+/// A server, a proxy in front of it, a manager on the proxy and one that is not.
+async fn behind_proxy() -> (RedisServer, Proxy, LockManager, LockManager) {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let proxied = LockManager::connect(&proxy.url()).await.unwrap();
+    let direct = LockManager::connect(&server.url()).await.unwrap();
+    (server, proxy, proxied, direct)
+}
+
+/// How many requests come in a while, once what was begun has come to rest.
+async fn requests(proxy: &Proxy) -> usize {
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let before = proxy.requests_with("");
+    tokio::time::sleep(WINDOW).await;
+    proxy.requests_with("") - before
+}
+
+#[tokio::test]
+async fn an_idle_worker_makes_no_traffic_to_speak_of() {
+    let (_server, proxy, proxied, _) = behind_proxy().await;
+    let worker = Shop::new(&proxied).work(&proxied);
+    let requests = requests(&proxy).await;
+    assert!(requests <= 6, "{requests} requests in {WINDOW:?}");
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_that_waits_for_many_taken_locks_does_not_poll() {
+    const JOBS: u64 = 20;
+    let (_server, proxy, proxied, direct) = behind_proxy().await;
+    let shop = Shop::new(&direct);
+    let mut guards = Vec::new();
+    for order in 0..JOBS {
+        guards.push(hold(&direct, order).await);
+        shop.enqueue(order, &format!("job {order}"), Action::Succeed).await;
+    }
+    let worker = shop.work(&proxied);
+    let requests = requests(&proxy).await;
+    assert!(
+        requests <= 20,
+        "{requests} requests in {WINDOW:?} for {JOBS} calls that wait"
+    );
+    assert_eq!(shop.started(), [""; 0]);
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_that_finds_its_lock_free_asks_the_queue_once_and_writes_nothing_there() {
+    let (server, proxy, proxied, _) = behind_proxy().await;
+    let shop = Shop::new(&proxied);
+    ship(&shop, 7, "direct".into(), Action::Succeed).await.unwrap();
+    let queue_keys = |key: &String| key.contains("{queue:");
+    assert_eq!(server.keys().iter().filter(|key| queue_keys(key)).count(), 0);
+    // Acquire, the look for unfinished calls, and release.
+    let requests = || ["lock:order:7", "{queue:"].map(|part| proxy.requests_with(part));
+    let before = requests();
+    ship(&shop, 7, "direct again".into(), Action::Succeed).await.unwrap();
+    assert_eq!(requests(), [before[0] + 2, before[1] + 1]);
+    assert!(proxied.inspect(key(7)).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_queue_that_is_empty_again_leaves_few_keys_behind_forever() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let worker = shop.work(&locks);
+    for order in 0..20 {
+        let ticket = shop.enqueue_free(order, &format!("job {order}"), Action::Succeed).await;
+        until_done(&locks, ticket).await;
+    }
+    worker.stop().await;
+    // How a call ended is known for ten minutes.
+    let mut keys = server.keys();
+    keys.retain(|key| server.ttl(key).is_none_or(|ttl| ttl > Duration::from_secs(600)));
+    assert!(keys.len() <= 12, "{keys:?}");
+    assert!(!keys.iter().any(|key| key.contains("order:")), "{keys:?}");
+}
+
+#[tokio::test]
+async fn a_worker_without_room_asks_for_no_more() {
+    let (_server, proxy, proxied, direct) = behind_proxy().await;
+    let shop = Shop::new(&direct);
+    for order in 0..20 {
+        shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
+    }
+    let worker = WorkerTask::start(shop.worker(&proxied).concurrency(2));
+    shop.until_running(2).await;
+    let requests = requests(&proxy).await;
+    assert!(requests <= 6, "{requests} requests in {WINDOW:?}");
+    shop.open_gate(20);
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_whose_server_is_away_does_not_run_against_the_wall() {
+    let (_server, proxy, proxied, _) = behind_proxy().await;
+    let worker = Shop::new(&proxied).work(&proxied);
+    proxy.refuse(true);
+    proxy.cut();
+    tokio::time::sleep(WINDOW).await;
+    let refused = proxy.refused();
+    assert!(refused <= 200, "{refused} connections in {WINDOW:?}");
+    assert!(worker.is_running());
+    proxy.refuse(false);
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn workers_do_not_poll_for_unsupported_jobs() {
+    let (_server, proxy, proxied, direct) = behind_proxy().await;
+    let shop = Shop::new(&direct);
+    let workers = [(); 3].map(|()| WorkerTask::start(old_worker(&shop, &proxied)));
+    for order in 0..20 {
+        shop.enqueue_free(order, "new", Action::Succeed).await;
+    }
+    until_unsupported(&direct, 20).await;
+    let requests = requests(&proxy).await;
+    assert!(requests <= 18, "{requests} requests of three workers in {WINDOW:?}");
+    join_all(workers.map(WorkerTask::stop)).await;
+}
+
+#[tokio::test]
+async fn with_a_backlog_a_poll_does_not_wait_for_the_reply_to_the_last_one() {
+    let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
+    let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+    join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
+    fixture
+        .database()
+        .unwrap()
+        .sql("UPDATE distributed_lock.job SET due_at = now(), state_at = now()");
+    let _worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(4));
+    shop.until_running(4).await;
+    proxy.swallow_replies(true);
+    let before = proxy.requests_with(POLL);
+    for polls in 1..=2 {
+        shop.open_gate(1);
+        eventually("the worker polls", BELOW_POLL_INTERVAL, async || {
+            proxy.requests_with(POLL) >= before + polls
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
+    const CONCURRENCY: usize = 64;
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, ms(40)).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        join_all((0..CONCURRENCY as u64).map(async |order| {
+            let holder = hold(locks, order).await;
+            shop.enqueue(order, "first", Action::Gate).await;
+            shop.enqueue(order, "second", Action::Gate).await;
+            holder.release().await.unwrap();
+        }))
+        .await;
+        let worker = WorkerTask::start(shop.worker(locks).concurrency(CONCURRENCY));
+        shop.until_running(CONCURRENCY).await;
+
+        // Only a request for jobs has this text, for those that it makes dead letters.
+        let polls = || fixture.proxies()[0].requests_with("no worker could run");
+        let before = polls();
+        shop.open_gate(CONCURRENCY);
+        shop.until_started(2 * CONCURRENCY).await;
+        let polls = polls() - before;
+        assert!(
+            (1..CONCURRENCY / 2).contains(&polls),
+            "{polls} requests for {CONCURRENCY} jobs"
+        );
+        shop.open_gate(CONCURRENCY);
+        worker.stop().await;
+        assert_exclusive(&shop);
+    }
+}
+
+#[tokio::test]
+async fn a_worker_with_a_backlog_asks_for_the_next_job_before_the_last_one_is_settled() {
+    let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
+    let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+    let mut tickets = Vec::new();
+    for order in [1, 2] {
+        tickets.push(shop.enqueue_retrying(order, "gated", Action::Gate).await);
+    }
+    let is_due = async || counts(fixture.manager()).await == [2, 0, 0, 0];
+    eventually("both are due", TIMEOUT, is_due).await;
+    let worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(1));
+    shop.until_running(1).await;
+    let polls = || proxy.requests_with("no worker could run");
+    let before = polls();
+    proxy.freeze();
+    shop.open_gate(2);
+    eventually("it polls", BELOW_POLL_INTERVAL, async || polls() > before).await;
+    proxy.thaw();
+    for ticket in tickets {
+        until_done(fixture.manager(), ticket).await;
+    }
+    worker.stop().await;
+    assert_eq!(shop.max_running(), 1);
+}
+
+#[tokio::test]
+async fn no_client_sends_a_time_of_its_own() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let locks = LockManager::connect(&proxy.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
+    // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted,
+    // retried, cancelled.
+    let good = shop.enqueue_free(1, "good", Action::Sleep { ms: 900 }).await;
+    until_done(&locks, good).await;
+    let guard = hold_key(&locks, "brief:2").await;
+    let lost = ship_short_hold(&shop, 2, "lost".into(), Action::HangOnce)
+        .await
+        .unwrap();
+    guard.release().await.unwrap();
+    until_done(&locks, lost.ticket().unwrap()).await;
+    let guard = hold(&locks, 3).await;
+    let hopeless = ship_short_delay(&shop, 3, "hopeless".into(), fail()).await;
+    let hopeless = hopeless.unwrap().ticket().unwrap();
+    until_postponed(&locks, hopeless).await;
+    guard.release().await.unwrap();
+    until_dead(&locks, hopeless).await;
+    assert!(locks.queue().retry(hopeless).await.unwrap());
+    locks.queue().counts().await.unwrap();
+    worker.stop().await;
+
+    // Seconds, milliseconds and microseconds begin with the same digits; six of them stand for
+    // three hours.
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    for clock in [now, now - 3_600, now + 3_600] {
+        let digits = (clock / 10_000).to_string();
+        let sent = proxy.requests_with(&format!("\n{digits}"));
+        assert_eq!(sent, 0, "{sent} requests have an argument that looks like a time");
+    }
+    assert!(
+        proxy.requests_with("{queue:") > 10,
+        "too little was sent for this to show anything"
+    );
+}

@@ -1,0 +1,161 @@
+//! A worker's settings, state values and concurrency, and several workers on one queue.
+
+use std::future::{pending, ready};
+
+use futures_util::future::join_all;
+use lock_runtime::{LockError, LockManager};
+use lock_tests::{TIMEOUT, each_backend, eventually};
+
+use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, get_job, ms, promptly, until_done};
+
+#[tokio::test]
+async fn the_last_state_of_a_type_counts() {
+    each_backend(async |fixture| {
+        let (first, last) = (Shop::new(fixture.manager()), Shop::new(fixture.manager()));
+        let ticket = first.enqueue_free(7, "job", Action::Succeed).await;
+        let worker = fixture
+            .manager()
+            .worker()
+            .state(first.clone())
+            .state(7_u32)
+            .state(last.clone());
+        let worker = WorkerTask::start(worker);
+        until_done(fixture.manager(), ticket).await;
+        assert_eq!((first.runs("job"), last.runs("job")), (0, 1));
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn worker_with_invalid_settings_fails_to_start() {
+    let locks = LockManager::in_memory();
+    for (worker, parts) in [
+        (locks.worker().concurrency(0), &["`concurrency` is 0"][..]),
+        (locks.worker().job_ttl(ms(499)), &["499ms", "500ms"]),
+    ] {
+        let result = promptly("the worker fails", worker.run_until(pending::<()>())).await;
+        let error = result.unwrap_err();
+        assert!(matches!(error, LockError::InvalidWorker { .. }), "{error:?}");
+        assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_worker_that_is_to_stop_already_runs_nothing() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        shop.enqueue_free(7, "job", Action::Succeed).await;
+        let worker = shop.worker(locks);
+        promptly("it stops", worker.run_until(ready(()))).await.unwrap();
+        assert_eq!(counts(locks).await[3], 0);
+        // It may have been claimed; then it was handed back, or ran to its end.
+        assert!(shop.started().len() == shop.finished().len());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_worker_of_a_manager_that_is_shut_down_ends_at_once() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let worker = shop.worker(locks);
+        locks.shutdown(ms(100)).await;
+        // Without work or with an error, but not never.
+        let _ = promptly("it ends", worker.run_until(pending::<()>())).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn two_workers_share_the_calls() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let first = shop.enqueue_free(1, "one", Action::Gate).await;
+        let second = shop.enqueue_free(2, "two", Action::Gate).await;
+        let one = WorkerTask::start(shop.worker(locks).concurrency(1));
+        let two = WorkerTask::start(shop.worker(fixture.another_manager()).concurrency(1));
+        shop.until_running(2).await;
+        let mut workers = Vec::new();
+        for ticket in [first, second] {
+            let job = get_job(locks, ticket).await;
+            workers.push(job.worker().unwrap().to_owned());
+        }
+        workers.sort();
+        assert_eq!(workers, ["one", "two"]);
+        shop.open_gate(2);
+        until_done(locks, first).await;
+        until_done(locks, second).await;
+        one.stop().await;
+        two.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn competing_workers_run_each_job_once() {
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let workers = [one, two, one, two].map(|locks| shop.work(locks));
+        let mut tickets = Vec::new();
+        for order in 0..20 {
+            // Each release wakes all workers.
+            tickets.push(
+                shop.enqueue_free(order, &order.to_string(), Action::Sleep { ms: 1 })
+                    .await,
+            );
+        }
+        for (order, ticket) in tickets.into_iter().enumerate() {
+            until_done(one, ticket).await;
+            assert_eq!(shop.runs(&order.to_string()), 1, "job {order}");
+        }
+        join_all(workers.map(WorkerTask::stop)).await;
+        assert_eq!(shop.started().len(), 20);
+        assert_exclusive(&shop);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let mut tickets = Vec::new();
+        for order in 0..6 {
+            tickets.push(shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await);
+        }
+        let worker = shop.worker(locks).concurrency(3);
+        let worker = WorkerTask::start(worker);
+        // Each body that ends makes room for one more.
+        for started in 3..=6 {
+            shop.until_started(started).await;
+            shop.open_gate(1);
+        }
+        shop.open_gate(2);
+        for ticket in tickets {
+            until_done(locks, ticket).await;
+        }
+        assert_eq!(shop.max_running(), 3);
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn sixteen_bodies_run_at_once_unless_set() {
+    each_backend(async |fixture| {
+        let shop = Shop::new(fixture.manager());
+        for order in 0..18 {
+            shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
+        }
+        let worker = shop.work(fixture.manager());
+        shop.until_running(16).await;
+        assert_eq!(counts(fixture.another_manager()).await[2], 16);
+        shop.open_gate(18);
+        eventually("all jobs finish", TIMEOUT, async || shop.finished().len() == 18).await;
+        assert_eq!(shop.max_running(), 16);
+        worker.stop().await;
+    })
+    .await;
+}
