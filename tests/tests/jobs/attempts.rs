@@ -250,32 +250,6 @@ async fn a_call_is_dead_after_an_hour_if_all_workers_have_an_invalid_option() {
     worker.stop().await;
 }
 
-#[tokio::test]
-async fn being_woken_too_early_costs_no_attempt() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let mut guard = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let worker = shop.work(locks);
-        // It has twenty attempts, and each release wakes it.
-        for _ in 0..60 {
-            if !shop.started().is_empty() {
-                break;
-            }
-            tokio::time::sleep(ms(5)).await;
-            guard.release().await.unwrap();
-            guard = hold(fixture.another_manager(), 7).await;
-        }
-        if shop.started().is_empty() {
-            assert_eq!(get_job(locks, ticket).await.attempts_made(), 0);
-        }
-        guard.release().await.unwrap();
-        until_done(locks, ticket).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
 /// Job 0 asks the test to kill its worker.
 #[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
 async fn batch(

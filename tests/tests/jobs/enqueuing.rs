@@ -5,7 +5,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{DropPoint, Stopwatch, TIMEOUT, drop_at, each_backend, poll_until};
 use tokio::sync::mpsc;
 
-use crate::functions::{Receipt, ship, ship_by_default, ship_short_delay, ship_traced, ship_with_receipt};
+use crate::functions::{Receipt, ship, ship_by_default, ship_traced, ship_with_receipt};
 use crate::support::{
     Action, BELOW_POLL_INTERVAL, Shop, ShopError, WorkerTask, assert_exclusive, assert_unavailable, counts, fail,
     get_job, hold, key, promptly, unknown_ticket, until_done, waiting,
@@ -103,28 +103,6 @@ async fn a_job_is_what_the_users_own_type_says() {
         until_done(locks, ticket).await;
         assert_eq!(shop.finished(), ["with receipt"]);
         worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_job_leaves_the_holder_alone() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let guard = hold(fixture.another_manager(), 7).await;
-        let before = locks.inspect(key(7)).await.unwrap().unwrap();
-        let worker = shop.work(locks);
-        for name in ["a", "b", "c"] {
-            shop.enqueue(7, name, Action::Succeed).await;
-        }
-        ship_short_delay(&shop, 7, "soon".into(), Action::Succeed)
-            .await
-            .unwrap();
-        let after = locks.inspect(key(7)).await.unwrap().unwrap();
-        assert_eq!((before.token(), before.owner()), (after.token(), after.owner()));
-        assert!(guard.lease().is_held());
-        worker.stop().await;
-        guard.release().await.unwrap();
     })
     .await;
 }

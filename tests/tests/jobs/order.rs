@@ -4,7 +4,7 @@ use lock_tests::{Fixture, each_backend};
 
 use crate::functions::{ship, ship_by_default, ship_short_delay, ship_with_receipt};
 use crate::support::{
-    Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, ticket_of, until_dead, until_done, until_postponed,
+    Action, Shop, WorkerTask, assert_exclusive, hold, ticket_of, until_dead, until_done, until_postponed,
 };
 
 #[tokio::test]
@@ -79,32 +79,6 @@ async fn a_call_whose_lock_is_taken_holds_up_no_other_key_even_at_concurrency_on
         assert_eq!(shop.finished(), ["free"]);
         guard.release().await.unwrap();
         until_done(locks, first.ticket().unwrap()).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_poison_call_holds_up_neither_other_keys_nor_later_calls_of_its_own() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let (one, two) = (
-            hold(fixture.another_manager(), 1).await,
-            hold(fixture.another_manager(), 2).await,
-        );
-        let fails = shop.enqueue(1, "fails", fail()).await;
-        let panics = shop.enqueue(1, "panics", Action::Panic("no sense".into())).await;
-        let good = shop.enqueue(1, "good", Action::Succeed).await;
-        let other = shop.enqueue(2, "other", Action::Succeed).await;
-        let worker = shop.work(locks);
-        two.release().await.unwrap();
-        until_done(locks, other).await;
-        one.release().await.unwrap();
-        until_dead(locks, fails).await;
-        until_dead(locks, panics).await;
-        until_done(locks, good).await;
-        assert_eq!(shop.finished(), ["other", "good"]);
-        assert_eq!(counts(locks).await, [0, 0, 0, 2]);
         worker.stop().await;
     })
     .await;

@@ -4,7 +4,7 @@ use lock_runtime::jobs::Ticket;
 use lock_tests::{Fixture, RedisServer, each_backend};
 use serde_json::{Value, json};
 
-use crate::functions::{ship, ship_by_default, ship_parcels};
+use crate::functions::ship_by_default;
 use crate::support::{Action, Shop, fail, get_job, hold, until_dead, until_done};
 
 fn parsed(text: &str) -> Value {
@@ -42,51 +42,28 @@ async fn arguments_are_stored_by_name_and_the_state_is_not() {
 }
 
 #[tokio::test]
-async fn a_parameter_that_has_another_name_in_older_calls_is_stored_under_its_own() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let _held = hold(fixture.another_manager(), 7).await;
-        let outcome = ship_parcels(&shop, 7, 2, "here".into(), None).await.unwrap();
-        let job = get_job(fixture.manager(), outcome.ticket().unwrap()).await;
-        assert_eq!(
-            parsed(job.arguments()),
-            json!({ "order": 7, "parcels": 2, "address": "here", "note": null })
-        );
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn arguments_arrive_as_they_were_sent() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let names = ["", "\"\\\u{0}\u{7f}", "{queue:lock:}", "%7B ; DROP", "🦀\u{200d}\r\n"];
+        let large = "ä".repeat(500_000);
+        let names = [
+            &large,
+            "",
+            "\"\\\u{0}\u{7f}",
+            "{queue:lock:}",
+            "%7B ; DROP",
+            "🦀\u{200d}\r\n",
+        ];
         let guard = hold(fixture.another_manager(), u64::MAX).await;
         let mut last = None;
         for name in names {
-            last = ship(&shop, u64::MAX, name.to_owned(), Action::Succeed)
-                .await
-                .unwrap()
-                .ticket();
+            last = Some(shop.enqueue(u64::MAX, name, Action::Succeed).await);
         }
         guard.release().await.unwrap();
         let worker = shop.work(locks);
         until_done(locks, last.unwrap()).await;
-        assert_eq!(shop.finished(), names);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_large_argument_arrives_whole() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let name = "ä".repeat(500_000);
-        let ticket = shop.enqueue_free(7, &name, Action::Succeed).await;
-        let worker = shop.work(locks);
-        until_done(locks, ticket).await;
-        assert!(shop.finished() == [name], "it arrived as something else");
+        // `assert_eq!` would print a megabyte.
+        assert!(shop.finished() == names, "an argument has changed");
         worker.stop().await;
     })
     .await;

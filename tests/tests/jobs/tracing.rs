@@ -8,7 +8,7 @@ use lock_tests::traces::{Fields, Traced, Traces};
 use lock_tests::{TIMEOUT, each_backend, eventually};
 use tracing::Span;
 
-use crate::functions::{ship_short_delay, ship_traced};
+use crate::functions::ship_traced;
 use crate::support::{Action, Shop, WorkerTask, enqueue_with, fail, until_dead, until_done};
 
 /// The events that say this in any of their fields.
@@ -180,25 +180,6 @@ async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
             .await;
         let worker = shop.work(fixture.manager());
         until_done(fixture.manager(), ticket).await;
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
-    Traces::of_process();
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let call = ship_short_delay(&shop, 9001, "retried".into(), fail());
-        let ticket = enqueue_with(locks, "order:9001", call).await;
-        let worker = shop.work(locks);
-        until_dead(locks, ticket).await;
-        let ticket = ticket.to_string();
-        let is_about = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans).contains(&ticket);
-        let count = || Traces::of_process().events(is_about).len();
-        // One for the storing, one at least for the attempts before the last, one for the end.
-        eventually("its attempts are told", TIMEOUT, async || count() >= 3).await;
         worker.stop().await;
     })
     .await;

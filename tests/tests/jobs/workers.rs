@@ -4,7 +4,7 @@ use std::future::{pending, ready};
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{TIMEOUT, each_backend, eventually};
+use lock_tests::each_backend;
 
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, get_job, ms, promptly, until_done};
 
@@ -120,42 +120,24 @@ async fn competing_workers_run_each_job_once() {
 #[tokio::test]
 async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
     each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let mut tickets = Vec::new();
-        for order in 0..6 {
-            tickets.push(shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await);
+        let locks = fixture.manager();
+        let (default, limited) = (Shop::new(locks), Shop::new(locks));
+        for (shop, worker, limit) in [
+            (&default, default.worker(locks), 16),
+            (&limited, limited.worker(locks).concurrency(3), 3),
+        ] {
+            let jobs = limit + 2;
+            join_all((0..jobs as u64).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
+            let worker = WorkerTask::start(worker);
+            // Each body that finishes lets one more start.
+            for started in limit..=jobs {
+                shop.until_started(started).await;
+                shop.open_gate(1);
+            }
+            shop.open_gate(jobs);
+            worker.stop().await;
+            assert_eq!((shop.max_running(), shop.finished().len()), (limit, jobs));
         }
-        let worker = shop.worker(locks).concurrency(3);
-        let worker = WorkerTask::start(worker);
-        // Each body that ends makes room for one more.
-        for started in 3..=6 {
-            shop.until_started(started).await;
-            shop.open_gate(1);
-        }
-        shop.open_gate(2);
-        for ticket in tickets {
-            until_done(locks, ticket).await;
-        }
-        assert_eq!(shop.max_running(), 3);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn sixteen_bodies_run_at_once_unless_set() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        for order in 0..18 {
-            shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
-        }
-        let worker = shop.work(fixture.manager());
-        shop.until_running(16).await;
-        assert_eq!(counts(fixture.another_manager()).await[2], 16);
-        shop.open_gate(18);
-        eventually("all jobs finish", TIMEOUT, async || shop.finished().len() == 18).await;
-        assert_eq!(shop.max_running(), 16);
-        worker.stop().await;
     })
     .await;
 }

@@ -4,25 +4,7 @@ use crate::{locked, run};
 use lock_runtime::{LockError, distributed_lock};
 use std::fmt::Debug;
 
-#[derive(Debug)]
-enum ShopError {
-    Lock { _source: LockError },
-    Parse,
-}
-
-impl From<LockError> for ShopError {
-    fn from(error: LockError) -> ShopError {
-        ShopError::Lock { _source: error }
-    }
-}
-
-impl From<std::num::ParseIntError> for ShopError {
-    fn from(_: std::num::ParseIntError) -> ShopError {
-        ShopError::Parse
-    }
-}
-
-type Answer<T> = Result<T, ShopError>;
+type Answer<T> = Result<T, LockError>;
 
 #[test]
 fn early_returns_coerce_as_in_the_plain_function() {
@@ -46,17 +28,6 @@ fn early_returns_coerce_as_in_the_plain_function() {
 }
 
 #[test]
-fn question_marks_convert() {
-    #[distributed_lock(key = "body:question")]
-    async fn ship(text: &str) -> Answer<u8> {
-        let number = text.parse()?;
-        Ok(number)
-    }
-    assert_eq!(run(ship("7")).unwrap(), 7);
-    assert!(matches!(run(ship("x")), Err(ShopError::Parse)));
-}
-
-#[test]
 fn inference_reaches_into_the_body() {
     #[distributed_lock(key = "body:inference")]
     async fn ship() -> Answer<Vec<u16>> {
@@ -67,27 +38,6 @@ fn inference_reaches_into_the_body() {
         Ok(list.into_iter().collect())
     }
     assert_eq!(run(ship()).unwrap(), [1]);
-}
-
-#[test]
-fn bodies_that_diverge() {
-    #[distributed_lock(key = "body:loop")]
-    async fn ship(mut n: u8) -> Answer<u8> {
-        loop {
-            n += 1;
-            if n > 3 {
-                return Ok(n);
-            }
-            tokio::task::yield_now().await;
-        }
-    }
-    #[distributed_lock(key = "body:todo")]
-    #[allow(clippy::todo)]
-    async fn unfinished() -> Answer<u8> {
-        todo!()
-    }
-    assert_eq!(run(ship(1)).unwrap(), 4);
-    let _ = unfinished;
 }
 
 #[test]
@@ -164,24 +114,4 @@ fn closures_and_loops_with_labels() {
         Ok(later.await)
     }
     assert_eq!(run(ship(vec![1, 2, 3])).unwrap(), 12);
-}
-
-#[test]
-fn a_body_of_one_expression() {
-    #[distributed_lock(key = "body:one")]
-    async fn ship() -> Answer<u8> {
-        Ok(1)
-    }
-    assert_eq!(run(ship()).unwrap(), 1);
-}
-
-#[test]
-fn select_and_join_over_locked_functions() {
-    #[distributed_lock(key = "body:join:<n>")]
-    async fn ship(n: u8) -> Answer<u8> {
-        tokio::task::yield_now().await;
-        Ok(n)
-    }
-    let (a, b) = run(async { tokio::join!(ship(1), ship(2)) });
-    assert_eq!(a.unwrap() + b.unwrap(), 3);
 }

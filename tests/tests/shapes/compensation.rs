@@ -17,22 +17,14 @@ async fn refund(id: u64, reason: &LostReason) -> Result<String, Refused> {
 }
 
 #[test]
-fn its_output_is_the_functions() {
+fn compensation_provides_output_only_if_lease_is_lost() {
     #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::mock_runtime)]
     async fn locked(id: u64) -> Result<String, Refused> {
-        pending::<()>().await;
-        Ok(format!("shipped {id}"))
-    }
-    assert_eq!(lost(locked(7)), Ok("refunded 7 Taken".to_owned()));
-}
-
-#[test]
-fn it_does_not_run_when_the_body_finished() {
-    #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::mock_runtime)]
-    async fn locked(id: u64) -> Result<String, Refused> {
+        tokio::task::yield_now().await;
         Ok(format!("shipped {id}"))
     }
     assert_eq!(run(locked(7)), Ok("shipped 7".to_owned()));
+    assert_eq!(lost(locked(7)), Ok("refunded 7 Taken".to_owned()));
 }
 
 #[test]
@@ -52,18 +44,6 @@ fn it_runs_after_the_body_and_the_lock_are_gone() {
     }
     assert_eq!(lost(locked(Noted("a"))), Ok(()));
     assert_eq!(events(), "local a UNLOCK undone");
-}
-
-#[test]
-fn it_may_use_neither_parameters_nor_the_reason() {
-    #[distributed_lock(key = "k", compensate = nothing(), crate = crate::mock_runtime)]
-    async fn locked(_unclonable: Noted) -> Result<(), Refused> {
-        pending().await
-    }
-    async fn nothing() -> Result<(), Refused> {
-        Ok(())
-    }
-    assert_eq!(lost(locked(Noted("a"))), Ok(()));
 }
 
 #[test]

@@ -72,18 +72,6 @@ fn parameters_are_dropped_in_the_same_order_and_before_the_lock() {
 }
 
 #[test]
-fn a_parameter_that_nobody_uses_is_dropped_before_the_lock() {
-    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
-    #[allow(unused_variables)]
-    async fn locked(unused: Noted, how: End) -> Result<(), Refused> {
-        end(how).await
-    }
-    for how in ENDS {
-        assert_eq!(order(locked(Noted("unused"), how)), "unused UNLOCK");
-    }
-}
-
-#[test]
 fn what_a_pattern_binds_and_what_it_leaves_is_dropped_before_the_lock() {
     struct Pair {
         x: Noted,

@@ -26,13 +26,13 @@ async fn locked_with_options<const N: usize>(id: u64, bytes: [u8; N]) -> Answer 
     Ok(id + u64::from(bytes[0]))
 }
 
-async fn plain_stored(id: u64, bytes: Vec<u8>, block: Block) -> Result<Outcome<u64>, LockError> {
+async fn plain_queued(id: u64, bytes: Vec<u8>, block: Block) -> Result<Outcome<u64>, LockError> {
     tokio::task::yield_now().await;
     Ok(Outcome::Done(id + u64::from(bytes[0]) + block.0[0]))
 }
 
 #[distributed_lock(key = "size:<id>", on_conflict = "queue")]
-async fn locked_stored(id: u64, bytes: Vec<u8>, block: Block) -> Result<Outcome<u64>, LockError> {
+async fn locked_queued(id: u64, bytes: Vec<u8>, block: Block) -> Result<Outcome<u64>, LockError> {
     tokio::task::yield_now().await;
     Ok(Outcome::Done(id + u64::from(bytes[0]) + block.0[0]))
 }
@@ -91,51 +91,22 @@ fn assert_small<P: Future, L: Future>(what: &str, plain: P, locked: L) {
     );
 }
 
-#[test]
-fn of_an_argument_that_is_kept() {
-    assert_small(
-        "argument, 64 bytes",
-        plain_argument(1, [0; 64]),
-        locked_argument(1, [0; 64]),
-    );
-    assert_small(
-        "argument, 4 KiB",
-        plain_argument(1, [0; 4096]),
-        locked_argument(1, [0; 4096]),
-    );
+fn assert_small_with<const N: usize>() {
+    let plain = || plain_argument(1, [0; N]);
+    assert_small("argument", plain(), locked_argument(1, [0; N]));
+    assert_small("compensation", plain(), locked_with_options(1, [0; N]));
+    assert_small("local", plain_local::<N>(1), locked_local::<N>(1));
+    assert_small("three nested locks", plain_three::<N>(1), locked_three::<N>(1));
 }
 
 #[test]
-fn of_a_local_that_is_kept() {
-    assert_small("local, 64 bytes", plain_local::<64>(1), locked_local::<64>(1));
-    assert_small("local, 4 KiB", plain_local::<4096>(1), locked_local::<4096>(1));
+fn lock_adds_little_to_small_and_large_futures() {
+    assert_small_with::<64>();
+    assert_small_with::<4096>();
 }
 
 #[test]
-fn with_a_compensation() {
-    assert_small(
-        "compensation, 64 bytes",
-        plain_argument(1, [0; 64]),
-        locked_with_options(1, [0; 64]),
-    );
-    assert_small(
-        "compensation, 4 KiB",
-        plain_argument(1, [0; 4096]),
-        locked_with_options(1, [0; 4096]),
-    );
-}
-
-#[test]
-fn of_three_locked_functions_that_call_each_other() {
-    assert_small("three deep, 64 bytes", plain_three::<64>(1), locked_three::<64>(1));
-    assert_small("three deep, 4 KiB", plain_three::<4096>(1), locked_three::<4096>(1));
-}
-
-#[test]
-fn of_an_argument_that_may_be_stored() {
-    assert_small(
-        "stored argument, 256 bytes",
-        plain_stored(1, Vec::new(), Block([0; 32])),
-        locked_stored(1, Vec::new(), Block([0; 32])),
-    );
+fn queue_policy_adds_little_to_future() {
+    let plain = plain_queued(1, Vec::new(), Block([0; 32]));
+    assert_small("job argument", plain, locked_queued(1, Vec::new(), Block([0; 32])));
 }

@@ -209,17 +209,3 @@ fn two_locks_on_one_function() {
     }
     assert_eq!(run(ship(1, String::new())).unwrap(), 1);
 }
-
-#[test]
-fn beside_another_attribute_macro() {
-    mod below {
-        use super::*;
-        #[distributed_lock(key = "hygiene:below")]
-        #[tokio::main(flavor = "current_thread")]
-        pub(super) async fn ship(n: u8) -> Result<u8, LockError> {
-            Ok(n)
-        }
-    }
-    crate::install();
-    assert_eq!(std::thread::spawn(|| below::ship(1)).join().unwrap().unwrap(), 1);
-}

@@ -8,7 +8,7 @@ use lock_runtime::distributed_lock;
 /// The spec of the one call in `future`, with everything that is not set left out.
 fn spec(future: impl Future<Output = Result<(), Refused>>) -> String {
     specs();
-    run(future).expect("the double never refuses");
+    run(future).unwrap();
     let specs = specs();
     assert_eq!(specs.len(), 1, "{specs:?}");
     let fields = specs[0].trim_start_matches("CallOptions { ").trim_end_matches(" }");
@@ -113,14 +113,8 @@ fn a_template_is_filled_with_parameters_their_fields_and_their_methods() {
         Ok(())
     }
     keys();
-    run(locked(
-        &Order {
-            id: 7,
-            lines: (1, (2, 3)),
-        },
-        "abc",
-    ))
-    .expect("the double never refuses");
+    let lines = (1, (2, 3));
+    run(locked(&Order { id: 7, lines }, "abc")).unwrap();
     assert_eq!(keys(), ["order:7/2#70|3"]);
 }
 
@@ -131,7 +125,7 @@ fn doubled_brackets_stand_for_themselves() {
         Ok(id)
     }
     keys();
-    run(locked(1)).expect("the double never refuses");
+    run(locked(1)).unwrap();
     assert_eq!(keys(), ["a<b>:<1>"]);
 }
 
@@ -157,10 +151,10 @@ fn any_other_expression_is_the_key() {
     }
     keys();
     run(async {
-        constant().await.expect("the double never refuses");
-        macro_call().await.expect("the double never refuses");
-        parameters("p", 1).await.expect("the double never refuses");
-        branch(true).await.expect("the double never refuses");
+        constant().await.unwrap();
+        macro_call().await.unwrap();
+        parameters("p", 1).await.unwrap();
+        branch(true).await.unwrap();
     });
     assert_eq!(keys(), ["constant", "a<b>", "p-2", "x"]);
 }
@@ -181,7 +175,7 @@ fn the_manager_is_any_expression_over_the_parameters() {
         }
     }
     events();
-    run(Shop { locks: (1, 2) }.field()).expect("the double never refuses");
-    run(Shop::dereferenced(&1)).expect("the double never refuses");
+    run(Shop { locks: (1, 2) }.field()).unwrap();
+    run(Shop::dereferenced(&1)).unwrap();
     assert_eq!(events(), "manager UNLOCK manager UNLOCK");
 }

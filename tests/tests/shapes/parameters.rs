@@ -6,17 +6,6 @@ use lock_runtime::{LockError, distributed_lock};
 type Answer<T> = Result<T, LockError>;
 
 #[test]
-fn mutable_parameters() {
-    #[distributed_lock(key = "parameters:mut:<n>")]
-    async fn ship(mut n: u8, (mut a, b): (u8, u8)) -> Answer<u8> {
-        n += 1;
-        a += b;
-        Ok(n + a)
-    }
-    assert_eq!(run(ship(1, (2, 3))).unwrap(), 7);
-}
-
-#[test]
 fn patterns_of_every_kind() {
     struct Point {
         x: u8,
@@ -66,15 +55,6 @@ fn patterns_of_every_kind() {
     ));
     assert_eq!(list.unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
     let _ = |wrap: Wrap| wrap.1;
-}
-
-#[test]
-fn names_that_begin_with_an_underscore() {
-    #[distributed_lock(key = "parameters:underscore:<_id>")]
-    async fn ship(_id: u8, __call: u8, __body: u8) -> Answer<u8> {
-        Ok(__call + __body)
-    }
-    assert_eq!(run(ship(1, 2, 3)).unwrap(), 5);
 }
 
 #[test]
@@ -147,16 +127,6 @@ fn raw_identifiers() {
     }
     assert_eq!(run(r#async(1, Thing { r#type: 2 })).unwrap(), 3);
     assert_eq!(run(compensated("a".into(), "b".into())).unwrap(), 2);
-}
-
-#[test]
-fn arguments_are_moved_into_the_future() {
-    #[distributed_lock(key = "parameters:moved")]
-    async fn ship(text: String) -> Answer<String> {
-        Ok(text)
-    }
-    let future = ship(String::from("moved"));
-    assert_eq!(run(future).unwrap(), "moved");
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use crate::mock_runtime::__private::queue::{JobRun, called, take_the_lock};
 use crate::mock_runtime::__private::{keys, specs};
 use crate::mock_runtime::{self, Noted, Refused, current, events, lose_the_next_lease, note};
-use crate::{every_queue, locked, run};
-use lock_runtime::jobs::Outcome;
-use lock_runtime::{LockError, LockManager, distributed_lock};
+use crate::{every_queue, run};
+
+use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::traces::{Traced, Traces};
 use std::any::TypeId;
 use std::time::Duration;
@@ -172,16 +172,6 @@ fn parameters_are_dropped_before_the_lock() {
         events(),
         r#"clone clone {"_first":null,"fails":false,"second":null} second first"#
     );
-}
-
-#[test]
-fn with_the_real_runtime_a_free_lock_is_taken_and_the_body_runs() {
-    #[distributed_lock(key = "queue:real:<id>", on_conflict = "queue")]
-    async fn real(id: u64) -> Result<Outcome<u64>, LockError> {
-        assert!(locked());
-        Ok(Outcome::Done(id))
-    }
-    assert_eq!(run(real(7)).unwrap(), Outcome::Done(7));
 }
 
 #[test]

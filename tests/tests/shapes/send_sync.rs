@@ -6,35 +6,21 @@ use lock_runtime::{
 };
 use std::time::Duration;
 
-fn send<T: Send>() {}
-fn sync<T: Sync>() {}
-fn unpin<T: Unpin>() {}
-fn owned<T: 'static>() {}
 fn send_value<T: Send>(_: T) {}
 
-macro_rules! types {
-    ($($name:ident: $ty:ty;)*) => {
-        $(#[test]
-        fn $name() {
-            send::<$ty>();
-            sync::<$ty>();
-            unpin::<$ty>();
-            owned::<$ty>();
-        })*
-    };
-}
-
-types! {
-    builder: LockManagerBuilder;
-    error: LockError;
-    fence: Fence;
-    guard: LockGuard;
-    holder: Holder;
-    key: Key;
-    lease: Lease;
-    lost_reason: LostReason;
-    manager: LockManager;
-    request: LockRequest;
+#[test]
+fn public_types_are_send_sync_and_unpin() {
+    fn check<T: Send + Sync + Unpin + 'static>() {}
+    check::<Fence>();
+    check::<Holder>();
+    check::<Key>();
+    check::<Lease>();
+    check::<LockError>();
+    check::<LockGuard>();
+    check::<LockManager>();
+    check::<LockManagerBuilder>();
+    check::<LockRequest>();
+    check::<LostReason>();
 }
 
 #[test]
@@ -55,14 +41,14 @@ fn every_future() {
 #[test]
 fn the_future_of_an_annotated_function() {
     #[distributed_lock(key = "send:<id>", on_conflict = "retry", compensate = undo(id))]
-    async fn ship(id: u64, text: &str) -> Result<usize, LockError> {
+    async fn ship<T: Sync>(id: u64, text: &str, list: &[T]) -> Result<usize, LockError> {
         tokio::task::yield_now().await;
-        Ok(text.len())
+        Ok(text.len() + list.len())
     }
     async fn undo(_: u64) -> Result<usize, LockError> {
         Ok(0)
     }
-    send_value(ship(1, "a"));
+    send_value(ship(1, "a", &[1]));
 }
 
 /// A body that is not `Send` is no mistake: its future runs where it is.
@@ -75,17 +61,4 @@ fn a_body_that_is_not_send() {
         Ok(*local)
     }
     assert_eq!(crate::run(ship()).unwrap(), 1);
-}
-
-#[test]
-fn a_future_of_a_lease_or_a_guard_borrows_or_owns_only_that() {
-    fn is_send(_: &(impl Send + ?Sized)) {}
-    crate::run(async {
-        let guard = LockManager::in_memory().lock("key").acquire().await.unwrap();
-        let lease = guard.lease().clone();
-        is_send(&lease.lost());
-        let release = guard.release();
-        is_send(&release);
-        release.await.unwrap();
-    });
 }

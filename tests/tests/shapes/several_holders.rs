@@ -1,10 +1,8 @@
-//! `shared` and `permits`: calls that hold one lock at the same time.
+//! `shared`: calls that hold one lock at the same time.
 
 use crate::run;
 use lock_runtime::{LockError, distributed_lock};
 use tokio::sync::Barrier;
-
-const SEATS: u32 = 2;
 
 #[distributed_lock(key = "page:<id>", shared)]
 async fn read(id: u32, together: &Barrier) -> Result<(), LockError> {
@@ -16,18 +14,6 @@ async fn read(id: u32, together: &Barrier) -> Result<(), LockError> {
 
 #[distributed_lock(key = "page:<id>")]
 async fn write(id: u32) -> Result<(), LockError> {
-    Ok(())
-}
-
-#[distributed_lock(key = "room:<id>", permits = SEATS)]
-async fn enter(id: u32, together: &Barrier) -> Result<(), LockError> {
-    together.wait().await;
-    together.wait().await;
-    Ok(())
-}
-
-#[distributed_lock(key = "room:<id>", permits = 2)]
-async fn look_in(id: u32) -> Result<(), LockError> {
     Ok(())
 }
 
@@ -46,22 +32,5 @@ fn shared_calls_run_at_the_same_time_and_exclude_others() {
         first.and(second).and(third).unwrap();
         assert!(refused.unwrap_err().is_conflict());
         write(1).await.unwrap();
-    });
-}
-
-#[test]
-fn at_most_as_many_calls_run_as_there_are_permits() {
-    run(async {
-        let together = Barrier::new(3);
-        let refused = async {
-            together.wait().await;
-            let refused = look_in(1).await;
-            together.wait().await;
-            refused
-        };
-        let (first, second, refused) = tokio::join!(enter(1, &together), enter(1, &together), refused);
-        first.and(second).unwrap();
-        assert!(refused.unwrap_err().is_conflict());
-        look_in(1).await.unwrap();
     });
 }

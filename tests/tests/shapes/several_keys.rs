@@ -18,17 +18,13 @@ async fn transfer(from: u32, to: u32) -> Result<Vec<String>, LockError> {
 fn all_locks_are_held_while_the_body_runs_and_none_afterwards() {
     assert_eq!(run(transfer(2, 1)).unwrap(), ["account:2", "account:1"]);
     assert_eq!(run(transfer(1, 2)).unwrap(), ["account:1", "account:2"]);
+    assert_eq!(run(transfer(1, 1)).unwrap(), ["account:1"]);
     run(async {
         let locks = LockManager::current().unwrap();
         let _taken = locks.lock("account:2").acquire().await.unwrap();
         assert!(transfer(1, 2).await.unwrap_err().is_conflict());
         assert!(locks.inspect("account:1").await.unwrap().is_none());
     });
-}
-
-#[test]
-fn two_values_that_make_the_same_key_are_one_lock() {
-    assert_eq!(run(transfer(1, 1)).unwrap(), ["account:1"]);
 }
 
 struct Bank {

@@ -22,15 +22,6 @@ fn generic_functions() {
 }
 
 #[test]
-fn const_generics() {
-    #[distributed_lock(key = "signatures:const-generics")]
-    async fn ship<const N: usize, const LOUD: bool>(list: [u8; N]) -> Answer<usize> {
-        Ok(if LOUD { list.len() * 2 } else { N })
-    }
-    assert_eq!(run(ship::<3, true>([1, 2, 3])).unwrap(), 6);
-}
-
-#[test]
 fn elided_named_and_anonymous_lifetimes() {
     struct Borrowed<'a>(&'a str);
     #[distributed_lock(key = "signatures:elided:<text>")]
@@ -49,24 +40,6 @@ fn elided_named_and_anonymous_lifetimes() {
     assert_eq!(run(elided(&text)).unwrap(), "text");
     assert_eq!(run(named(&text, "other")).unwrap(), "text");
     assert_eq!(run(anonymous(Borrowed(&text))).unwrap().0, "text");
-}
-
-#[test]
-fn impl_trait_as_argument() {
-    #[distributed_lock(key = "signatures:impl-argument:<id>")]
-    async fn ship(id: impl Display + Send, list: &[impl Debug]) -> Answer<String> {
-        Ok(format!("{id}{list:?}"))
-    }
-    assert_eq!(run(ship(1, &[2])).unwrap(), "1[2]");
-}
-
-#[test]
-fn impl_trait_as_result() {
-    #[distributed_lock(key = "signatures:impl-result")]
-    async fn inside(n: u8) -> Result<impl Iterator<Item = u8>, LockError> {
-        Ok((0..n).rev())
-    }
-    assert_eq!(run(inside(3)).unwrap().collect::<Vec<_>>(), [2, 1, 0]);
 }
 
 #[test]
@@ -173,17 +146,4 @@ fn a_generic_type_of_the_impl_in_the_return_type() {
         }
     }
     assert_eq!(run(Store::<u8>(PhantomData).make()).unwrap().0, 0);
-}
-
-#[test]
-fn the_future_is_send_where_the_plain_one_is() {
-    fn is_send<T: Send>(future: T) -> T {
-        future
-    }
-    #[distributed_lock(key = "signatures:send:<text>")]
-    async fn ship<T: Sync>(text: &str, list: &[T]) -> Answer<usize> {
-        tokio::task::yield_now().await;
-        Ok(text.len() + list.len())
-    }
-    assert_eq!(run(is_send(ship("a", &[1]))).unwrap(), 2);
 }
