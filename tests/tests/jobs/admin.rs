@@ -8,7 +8,7 @@ use lock_tests::{Fixture, each_backend};
 use crate::support::{Action, Shop, counts, fail, get_job, hold, ms, until_dead, until_done, until_ended, waiting};
 
 #[tokio::test]
-async fn a_cancelled_call_never_runs() {
+async fn cancelled_job_never_runs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let queue = locks.queue();
@@ -30,7 +30,7 @@ async fn a_cancelled_call_never_runs() {
 }
 
 #[tokio::test]
-async fn the_next_call_runs_when_the_first_of_its_key_is_cancelled() {
+async fn cancelling_first_job_of_key_lets_next_job_run() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -47,7 +47,7 @@ async fn the_next_call_runs_when_the_first_of_its_key_is_cancelled() {
 }
 
 #[tokio::test]
-async fn a_call_that_runs_is_not_cancelled_and_goes_on() {
+async fn cancel_leaves_running_job_running() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
@@ -64,7 +64,7 @@ async fn a_call_that_runs_is_not_cancelled_and_goes_on() {
 }
 
 #[tokio::test]
-async fn cancelling_a_call_that_has_ended_finds_nothing_and_cancelling_twice_says_the_same_twice() {
+async fn cancel_misses_finished_job_and_is_idempotent() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let queue = locks.queue();
@@ -86,7 +86,7 @@ async fn cancelling_a_call_that_has_ended_finds_nothing_and_cancelling_twice_say
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_is_retried_runs_again_after_the_calls_of_its_key() {
+async fn retried_dead_letter_runs_after_waiting_jobs_of_its_key() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let queue = locks.queue();
@@ -114,7 +114,7 @@ async fn a_dead_letter_that_is_retried_runs_again_after_the_calls_of_its_key() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_retried_runs_soon_where_its_lock_is_free() {
+async fn retry_wakes_worker_if_lock_is_free() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(locks);
@@ -144,7 +144,7 @@ async fn dead_letters(fixture: &Fixture, shop: &Shop, count: u64) -> Vec<Ticket>
 }
 
 #[tokio::test]
-async fn all_dead_letters_are_retried_at_once() {
+async fn retry_all_requeues_every_dead_letter() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let tickets = dead_letters(&fixture, &shop, 4).await;
@@ -163,7 +163,7 @@ async fn all_dead_letters_are_retried_at_once() {
 }
 
 #[tokio::test]
-async fn dead_letters_older_than_that_are_forgotten() {
+async fn purge_deletes_only_dead_letters_older_than_given_age() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let old = dead_letters(&fixture, &shop, 3).await;

@@ -24,7 +24,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// The moments (since now, in virtual time) at which the call was seen to have been tried once
 /// more, until it is dead.
-async fn tries(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
+async fn attempt_times(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
     let (started, mut moments) = (Instant::now(), Vec::new());
     loop {
         let job = get_job(locks, ticket).await;
@@ -46,7 +46,7 @@ async fn hold_for_days(locks: &LockManager) -> LockGuard {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
+async fn job_blocked_for_one_hour_runs_after_release() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let guard = hold_for_days(&locks).await;
@@ -65,7 +65,7 @@ async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pauses() {
+async fn failing_job_uses_all_attempts_with_growing_backoff() {
     for (action, cause) in [
         (fail(), FailureReason::Failed),
         (Action::Panic("no stock".into()), FailureReason::Panicked),
@@ -79,7 +79,7 @@ async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pause
             .ticket();
         guard.release().await.unwrap();
         let worker = shop.work(&locks);
-        let (moments, job) = tries(&locks, ticket.unwrap()).await;
+        let (moments, job) = attempt_times(&locks, ticket.unwrap()).await;
         let pauses: Vec<Duration> = moments.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(pauses.iter().all(|pause| *pause >= ms(450)), "{pauses:?}");
         assert!(pauses[4] + pauses[5] > (pauses[0] + pauses[1]) * 2, "{pauses:?}");
@@ -91,7 +91,7 @@ async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pause
 }
 
 #[tokio::test]
-async fn a_call_whose_body_fails_at_first_is_tried_again_before_later_calls_for_its_key() {
+async fn failing_job_is_retried_before_later_jobs_of_its_key() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -110,7 +110,7 @@ async fn a_call_whose_body_fails_at_first_is_tried_again_before_later_calls_for_
 }
 
 #[tokio::test]
-async fn a_call_whose_body_meets_another_taken_lock_is_tried_again() {
+async fn job_is_retried_after_conflict_on_nested_lock() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let stock = hold_key(fixture.another_manager(), "stock").await;
@@ -130,7 +130,7 @@ async fn a_call_whose_body_meets_another_taken_lock_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pauses_between_attempts_have_a_cap() {
+async fn retry_backoff_is_capped() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let guard = hold_for_days(&locks).await;
@@ -152,7 +152,7 @@ async fn the_pauses_between_attempts_have_a_cap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pauses_of_calls_that_were_stored_together_differ() {
+async fn retry_backoff_has_jitter() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let mut tickets = Vec::new();
@@ -165,7 +165,7 @@ async fn the_pauses_of_calls_that_were_stored_together_differ() {
     let worker = shop.work(&locks);
     let mut ends = Vec::new();
     for ticket in tickets {
-        let job = tries(&locks, ticket).await.1;
+        let job = attempt_times(&locks, ticket).await.1;
         ends.push(job.died_at().unwrap());
     }
     ends.sort();
@@ -175,17 +175,17 @@ async fn the_pauses_of_calls_that_were_stored_together_differ() {
 }
 
 #[tokio::test]
-async fn a_taken_lock_does_not_use_the_only_attempt() {
+async fn held_lock_uses_no_attempt() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
         let worker = shop.work(locks);
-        let has_met_holder = async || {
+        let is_postponed = async || {
             let job = get_job(locks, ticket).await;
             job.last_error().is_some_and(|error| error.contains("order:7")) && job.attempts_made() == 0
         };
-        eventually("it has met the holder", TIMEOUT, has_met_holder).await;
+        eventually("it has met the holder", TIMEOUT, is_postponed).await;
         guard.release().await.unwrap();
         assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
         worker.stop().await;
@@ -194,7 +194,7 @@ async fn a_taken_lock_does_not_use_the_only_attempt() {
 }
 
 #[tokio::test]
-async fn a_worker_that_is_cut_off_before_the_body_uses_no_attempt() {
+async fn worker_disconnected_before_body_uses_no_attempt() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(2)).await;
         let url = fixture.server().map(RedisServer::url);
@@ -233,7 +233,7 @@ async fn ship_slowly(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, S
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_is_dead_after_an_hour_if_all_workers_have_an_invalid_option() {
+async fn option_invalid_on_every_worker_makes_dead_letter_after_one_hour() {
     let builder = || LockManager::builder().url("memory://invalid-option");
     let locks = &builder().connect().await.unwrap();
     let wrong = builder().default_ttl(ms(1_000)).connect().await.unwrap();

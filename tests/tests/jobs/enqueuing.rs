@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_free_lock_lets_the_body_run_at_once_and_nothing_is_stored() {
+async fn free_lock_runs_body_without_enqueuing() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let outcome = promptly("it runs", ship(&shop, 7, "first".into(), Action::Succeed))
@@ -31,7 +31,7 @@ async fn a_free_lock_lets_the_body_run_at_once_and_nothing_is_stored() {
 }
 
 #[tokio::test]
-async fn an_error_of_a_body_that_runs_at_once_is_the_callers_and_no_dead_letter() {
+async fn error_of_direct_call_returns_to_caller_without_dead_letter() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let result = ship(&shop, 7, "bad".into(), fail()).await;
@@ -45,7 +45,7 @@ async fn an_error_of_a_body_that_runs_at_once_is_the_callers_and_no_dead_letter(
 }
 
 #[tokio::test]
-async fn a_taken_lock_stores_the_call_at_once_and_the_body_does_not_run() {
+async fn held_lock_enqueues_job_without_running_body() {
     each_backend(async |fixture| {
         let (shop, started) = (Shop::new(fixture.manager()), Stopwatch::start());
         let _held = hold(fixture.another_manager(), 7).await;
@@ -68,7 +68,7 @@ async fn a_taken_lock_stores_the_call_at_once_and_the_body_does_not_run() {
 }
 
 #[tokio::test]
-async fn without_options_a_call_is_tried_twenty_times_and_first_after_a_second() {
+async fn defaults_are_twenty_attempts_and_one_second_delay() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
@@ -91,7 +91,7 @@ async fn without_options_a_call_is_tried_twenty_times_and_first_after_a_second()
 }
 
 #[tokio::test]
-async fn a_job_is_what_the_users_own_type_says() {
+async fn custom_return_type_carries_ticket() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -108,7 +108,7 @@ async fn a_job_is_what_the_users_own_type_says() {
 }
 
 #[tokio::test]
-async fn a_manager_that_is_shut_down_stores_nothing() {
+async fn enqueue_after_shutdown_is_unavailable() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
@@ -120,7 +120,7 @@ async fn a_manager_that_is_shut_down_stores_nothing() {
 }
 
 #[test]
-fn a_ticket_survives_its_text_and_its_json() {
+fn ticket_round_trips_through_string_and_json() {
     let ticket = unknown_ticket();
     assert_eq!(ticket.to_string().parse::<Ticket>().unwrap(), ticket);
     let json = serde_json::to_string(&ticket).unwrap();
@@ -132,7 +132,7 @@ fn a_ticket_survives_its_text_and_its_json() {
 }
 
 #[tokio::test]
-async fn keys_of_odd_letters_have_their_calls() {
+async fn jobs_run_for_keys_with_special_characters() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
@@ -154,7 +154,7 @@ async fn keys_of_odd_letters_have_their_calls() {
 }
 
 #[tokio::test]
-async fn calls_stored_in_this_process_live_as_long_as_it_does() {
+async fn in_memory_jobs_outlive_their_manager() {
     const URL: &str = "memory://as-long-as-the-process";
     let locks = LockManager::connect(URL).await.unwrap();
     let shop = Shop::new(&locks);
@@ -188,7 +188,7 @@ async fn saga(
 }
 
 #[tokio::test]
-async fn a_body_can_enqueue_the_next_step_for_its_own_key() {
+async fn body_can_enqueue_job_for_its_own_key() {
     each_backend(async |fixture| {
         let (locks, (steps, mut done)) = (fixture.manager(), mpsc::unbounded_channel());
         let worker = WorkerTask::start(locks.worker().state(locks.clone()).state(steps.clone()));
@@ -202,7 +202,7 @@ async fn a_body_can_enqueue_the_next_step_for_its_own_key() {
 }
 
 #[tokio::test]
-async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
+async fn cancelled_caller_enqueues_at_most_once() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -237,7 +237,7 @@ async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_caller_that_gives_up_leaves_the_lock_alone() {
+async fn cancelled_caller_leaves_lock_free() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         for point in DropPoint::all().take(15) {
@@ -251,7 +251,7 @@ async fn a_caller_that_gives_up_leaves_the_lock_alone() {
 }
 
 #[test]
-fn a_call_outlives_the_runtime_of_its_caller() {
+fn job_outlives_runtime_of_its_caller() {
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().build().unwrap()

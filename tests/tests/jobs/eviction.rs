@@ -69,7 +69,7 @@ async fn evict(keys: &[&str]) -> usize {
 }
 
 #[tokio::test]
-async fn without_an_index_every_job_runs_in_its_order() {
+async fn evicted_index_loses_no_job_and_keeps_order() {
     let indexes = [
         "groups", "nexts", "pending", "heads", "running", "leases", "dead", "ended",
     ];
@@ -80,7 +80,7 @@ async fn without_an_index_every_job_runs_in_its_order() {
 }
 
 #[tokio::test]
-async fn jobs_without_a_record_or_a_payload_are_dead_letters_and_the_queue_goes_on() {
+async fn evicted_record_or_payload_makes_dead_letter_and_queue_continues() {
     let traces = Traces::of_process();
     for keys in [
         &["jobs"][..],

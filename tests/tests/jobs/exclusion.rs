@@ -7,7 +7,7 @@ use crate::functions::{ship, ship_around};
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, hold, key, ms, until_done};
 
 #[tokio::test]
-async fn a_body_never_runs_while_a_guard_holds_its_lock() {
+async fn job_never_runs_while_guard_holds_its_lock() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guard = hold(fixture.another_manager(), 7).await;
@@ -40,7 +40,7 @@ async fn a_body_never_runs_while_a_guard_holds_its_lock() {
 }
 
 #[tokio::test]
-async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
+async fn jobs_and_direct_calls_for_one_key_never_overlap() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let one = shop.work(fixture.manager());
@@ -79,7 +79,7 @@ async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
 }
 
 #[tokio::test]
-async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_state_has() {
+async fn job_locks_through_worker_manager_not_state_manager() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
@@ -100,7 +100,7 @@ async fn a_stored_body_runs_under_the_lock_of_its_workers_manager_whatever_its_s
 }
 
 #[tokio::test]
-async fn a_reentrant_function_that_runs_later_may_call_another_one_for_its_key() {
+async fn reentrant_job_can_reenter_its_lock() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;

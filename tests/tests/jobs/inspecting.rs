@@ -11,7 +11,7 @@ use crate::functions::ship_short_delay;
 use crate::support::{Action, Shop, counts, fail, hold, key, ms, promptly, unknown_ticket, until_dead, until_ended};
 
 #[tokio::test]
-async fn calls_are_counted_by_state() {
+async fn counts_report_jobs_by_state() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         assert_eq!(counts(locks).await, [0; 4]);
@@ -36,7 +36,7 @@ async fn calls_are_counted_by_state() {
 }
 
 #[tokio::test]
-async fn a_call_whose_time_has_come_is_due_and_its_age_is_known() {
+async fn due_job_is_listed_and_its_age_grows() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
@@ -66,7 +66,7 @@ async fn a_call_whose_time_has_come_is_due_and_its_age_is_known() {
 }
 
 #[tokio::test]
-async fn calls_are_listed_by_state_with_what_they_are() {
+async fn list_and_get_return_details_of_delayed_job() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
@@ -93,7 +93,7 @@ async fn calls_are_listed_by_state_with_what_they_are() {
 }
 
 #[tokio::test]
-async fn pages_cover_all_calls_of_a_state_once_the_earliest_first() {
+async fn pages_list_each_job_once_earliest_first() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guards = Vec::new();
@@ -118,7 +118,7 @@ async fn pages_cover_all_calls_of_a_state_once_the_earliest_first() {
 }
 
 #[tokio::test]
-async fn a_ticket_that_never_was_is_unknown_to_everybody() {
+async fn no_operation_finds_unknown_ticket() {
     each_backend(async |fixture| {
         let (queue, ticket) = (fixture.manager().queue(), unknown_ticket());
         assert_eq!(queue.get(ticket).await.unwrap(), None);
@@ -130,7 +130,7 @@ async fn a_ticket_that_never_was_is_unknown_to_everybody() {
 }
 
 /// Waits for the end of a call from the moment it is stored, while `act` brings it about.
-async fn waited_for(locks: &LockManager, ticket: Ticket, action: impl Future<Output = ()>) -> JobOutcome {
+async fn outcome_after(locks: &LockManager, ticket: Ticket, action: impl Future<Output = ()>) -> JobOutcome {
     let queue = locks.queue();
     let mut wait = Box::pin(queue.wait(ticket));
     let early = tokio::time::timeout(ms(200), wait.as_mut()).await;
@@ -140,12 +140,12 @@ async fn waited_for(locks: &LockManager, ticket: Ticket, action: impl Future<Out
 }
 
 #[tokio::test]
-async fn waiting_for_a_call_returns_that_it_was_cancelled() {
+async fn wait_reports_cancellation() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let end = waited_for(fixture.another_manager(), ticket, async {
+        let end = outcome_after(fixture.another_manager(), ticket, async {
             locks.queue().cancel(ticket).await.unwrap();
         });
         assert_eq!(end.await, JobOutcome::Cancelled);
@@ -155,7 +155,7 @@ async fn waiting_for_a_call_returns_that_it_was_cancelled() {
 }
 
 #[tokio::test]
-async fn waiting_for_a_call_returns_at_once_when_it_ends() {
+async fn wait_returns_promptly_when_job_finishes() {
     each_backend(async |fixture| {
         const ROUNDS: u32 = 3;
         let shop = Shop::new(fixture.manager());
@@ -165,7 +165,7 @@ async fn waiting_for_a_call_returns_at_once_when_it_ends() {
             let guard = hold(fixture.another_manager(), 7).await;
             let ticket = shop.enqueue(7, "job", Action::Succeed).await;
             let mut released = Stopwatch::start();
-            let end = waited_for(fixture.another_manager(), ticket, async {
+            let end = outcome_after(fixture.another_manager(), ticket, async {
                 released = Stopwatch::start();
                 guard.release().await.unwrap();
             });
@@ -180,7 +180,7 @@ async fn waiting_for_a_call_returns_at_once_when_it_ends() {
 }
 
 #[tokio::test]
-async fn many_wait_for_one_call() {
+async fn all_waiters_get_outcome_of_job() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;

@@ -14,7 +14,7 @@ use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, unt
 const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
-async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
+async fn body_longer_than_job_ttl_runs_once() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
@@ -37,7 +37,7 @@ async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
+async fn body_blocking_one_of_two_threads_keeps_job_lease() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
@@ -53,7 +53,7 @@ async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
 }
 
 #[tokio::test]
-async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
+async fn body_blocking_only_thread_keeps_job_lease_on_redis() {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
@@ -79,7 +79,7 @@ async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
 }
 
 #[test]
-fn a_worker_that_slept_for_longer_than_its_claim_neither_ends_nor_repeats_what_another_one_did() {
+fn worker_paused_past_job_lease_repeats_no_finished_job() {
     let server = RedisServer::start();
     let namespace = "sleeper:";
     let tickets = enqueue_in_child(&server, namespace, 1, &["job", "next"]);
@@ -114,7 +114,7 @@ fn a_worker_that_slept_for_longer_than_its_claim_neither_ends_nor_repeats_what_a
 }
 
 #[tokio::test]
-async fn a_worker_that_was_cut_off_before_the_body_does_not_run_what_another_one_has_done() {
+async fn worker_disconnected_before_body_skips_job_finished_elsewhere() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let cut_off = LockManager::connect(&proxy.url()).await.unwrap();

@@ -31,7 +31,7 @@ fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutc
 }
 
 /// The moments at which something is killed: so many requests, before each and after each.
-fn moments(requests: usize) -> Vec<(usize, bool)> {
+fn kill_points(requests: usize) -> Vec<(usize, bool)> {
     (1..=requests)
         .flat_map(|number| [(number, false), (number, true)])
         .collect()
@@ -48,7 +48,7 @@ fn in_parallel<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
     }
 }
 
-fn aim(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
+fn freeze_at(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
     if after {
         proxy.freeze_after_the(number, namespace);
     } else {
@@ -57,7 +57,7 @@ fn aim(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
 }
 
 #[test]
-fn a_worker_that_is_killed_at_any_request_loses_no_call() {
+fn worker_killed_at_any_request_loses_no_job() {
     let server = RedisServer::start();
     // One that nobody disturbs, for the number of its requests.
     let requests = {
@@ -70,11 +70,11 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
         proxy.requests_with(namespace)
     };
     assert!((3..40).contains(&requests), "{requests} requests in the life of a call");
-    in_parallel(&moments(requests), |moment| {
+    in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("killed-{}-{}:", moment.0, moment.1);
         let ticket = enqueue_in_child(&server, &namespace, 1, &["job"])[0];
         let proxy = Proxy::to(&server);
-        aim(&proxy, &namespace, *moment);
+        freeze_at(&proxy, &namespace, *moment);
         let mut victim = Child::work(&proxy.url(), &server, &namespace);
         eventually_blocking(
             "the victim is where it is to be killed, or has done it",
@@ -102,7 +102,7 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
 }
 
 #[test]
-fn a_caller_that_is_killed_at_any_request_has_stored_its_call_once_or_not_at_all() {
+fn caller_killed_at_any_request_enqueues_at_most_once() {
     let server = RedisServer::start();
     let requests = {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
@@ -113,11 +113,11 @@ fn a_caller_that_is_killed_at_any_request_has_stored_its_call_once_or_not_at_all
         proxy.requests_with(namespace)
     };
     assert!((2..20).contains(&requests), "{requests} requests");
-    in_parallel(&moments(requests), |moment| {
+    in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("caller-{}-{}:", moment.0, moment.1);
         let proxy = Proxy::to(&server);
         foreign_acquire(&server, &namespace, 1);
-        aim(&proxy, &namespace, *moment);
+        freeze_at(&proxy, &namespace, *moment);
         let mut victim = Child::enqueue(&proxy.url(), &server, &namespace, 1, &["job"]);
         eventually_blocking("the victim is where it is to be killed, or has ended", TIMEOUT, || {
             proxy.is_frozen() || victim.has_ended()
@@ -153,7 +153,7 @@ fn lease_expires_at(server: &RedisServer, namespace: &str) -> f64 {
 }
 
 #[test]
-fn a_call_whose_worker_was_killed_in_its_body_runs_again_when_its_claim_and_its_lock_are_over() {
+fn job_runs_again_after_worker_is_killed_in_body() {
     let server = RedisServer::start();
     let (ticket, _proxy, mut victim) = worker_in_body(&server, "body:");
     let survivor = Child::work(&server.url(), &server, "body:");
@@ -172,7 +172,7 @@ fn a_call_whose_worker_was_killed_in_its_body_runs_again_when_its_claim_and_its_
 }
 
 #[test]
-fn a_call_whose_worker_was_killed_between_its_body_and_the_acknowledgement_runs_again() {
+fn job_runs_again_if_worker_is_killed_before_acknowledgement() {
     let server = RedisServer::start();
     let (ticket, proxy, mut victim) = worker_in_body(&server, "after:");
     proxy.freeze();
@@ -189,7 +189,7 @@ fn a_call_whose_worker_was_killed_between_its_body_and_the_acknowledgement_runs_
 }
 
 #[test]
-fn a_call_whose_worker_was_killed_after_the_acknowledgement_runs_once() {
+fn job_runs_once_if_worker_is_killed_after_acknowledgement() {
     let server = RedisServer::start();
     let (ticket, _proxy, mut victim) = worker_in_body(&server, "acknowledged:");
     victim.open_gate();
@@ -206,7 +206,7 @@ fn a_call_whose_worker_was_killed_after_the_acknowledgement_runs_once() {
 }
 
 #[test]
-fn the_calls_of_a_key_keep_their_order_when_their_worker_is_killed() {
+fn jobs_keep_order_when_workers_are_killed() {
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
     let server = RedisServer::start();
     let tickets = enqueue_in_child(&server, "order:", 1, &NAMES);
@@ -239,7 +239,7 @@ fn the_calls_of_a_key_keep_their_order_when_their_worker_is_killed() {
 }
 
 #[test]
-fn two_live_workers_take_over_from_a_killed_one_and_run_each_call_once_more_at_most() {
+fn two_workers_rerun_each_job_of_killed_worker_once() {
     let server = RedisServer::start();
     let mut tickets = Vec::new();
     for order in 1..=6 {

@@ -20,7 +20,7 @@ async fn ship_named(shop: &Shop, order: u64, length: usize) -> Result<Outcome<u6
     ship(shop, order, "x".repeat(length), Action::Succeed).await
 }
 
-fn assert_plain(error: &LockError) {
+fn assert_uncategorized(error: &LockError) {
     assert!(
         !error.is_conflict() && !error.is_unavailable() && !error.is_lost() && !error.is_reentered(),
         "{error:?}"
@@ -29,7 +29,7 @@ fn assert_plain(error: &LockError) {
 }
 
 #[tokio::test]
-async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
+async fn oversized_job_is_rejected_with_limit_and_setting() {
     each_backend(async |fixture| {
         let locks = fixture.builder().max_job_size(2_000).connect().await.unwrap();
         let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
@@ -43,7 +43,7 @@ async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
         for part in ["order:7", "2000", "max_job_size"] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
-        assert_plain(&error);
+        assert_uncategorized(&error);
         assert_eq!(counts(&locks).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);
         ticket_of(ship_named(&shop, 7, 1_500).await);
@@ -52,7 +52,7 @@ async fn a_call_above_the_size_limit_is_refused_and_says_what_to_write() {
 }
 
 #[tokio::test]
-async fn the_size_limit_is_one_mebibyte_unless_set() {
+async fn default_size_limit_is_one_mebibyte() {
     each_backend(async |fixture| {
         let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let error = lock_error(ship_named(&shop, 7, 1024 * 1024).await);
@@ -67,7 +67,7 @@ async fn the_size_limit_is_one_mebibyte_unless_set() {
 }
 
 #[tokio::test]
-async fn the_size_limit_is_for_jobs_only() {
+async fn direct_call_accepts_oversized_and_unserializable_arguments() {
     each_backend(async |fixture| {
         let locks = fixture.builder().max_job_size(100).connect().await.unwrap();
         let shop = Shop::new(&locks);
@@ -81,7 +81,7 @@ async fn the_size_limit_is_for_jobs_only() {
 }
 
 #[tokio::test]
-async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
+async fn full_queue_rejects_jobs_until_one_is_removed() {
     each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(2).connect().await.unwrap();
         let (shop, _held) = (Shop::new(&locks), hold(fixture.another_manager(), 7).await);
@@ -93,7 +93,7 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
         for part in ["order:7", "2 jobs", "workers", "max_jobs"] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
-        assert_plain(&error);
+        assert_uncategorized(&error);
         assert_eq!(counts(&locks).await, [0, 2, 0, 0]);
         assert_eq!(shop.started(), [""; 0]);
 
@@ -105,7 +105,7 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
 }
 
 #[tokio::test]
-async fn dead_letters_do_not_count_for_the_longest_queue() {
+async fn dead_letters_do_not_count_toward_max_jobs() {
     each_backend(async |fixture| {
         let locks = fixture.builder().max_jobs(1).connect().await.unwrap();
         let shop = Shop::new(&locks);
@@ -123,7 +123,7 @@ async fn dead_letters_do_not_count_for_the_longest_queue() {
 }
 
 #[tokio::test]
-async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
+async fn error_names_unserializable_argument() {
     each_backend(async |fixture| {
         let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let error = lock_error(ship_unserializable(&shop, 7, Unserializable).await);
@@ -137,7 +137,7 @@ async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
         }
         let source = std::error::Error::source(&error).unwrap().to_string();
         assert!(source.contains("words fail"), "{source}");
-        assert_plain(&error);
+        assert_uncategorized(&error);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);
     })
@@ -145,7 +145,7 @@ async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
 }
 
 #[tokio::test]
-async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
+async fn redlock_rejects_jobs_as_unsupported() {
     let group = RedlockGroup::start(3);
     let locks = LockManager::connect(&group.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -163,7 +163,7 @@ async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
 }
 
 #[tokio::test]
-async fn an_argument_that_json_does_not_have_comes_back_equal() {
+async fn nan_and_infinity_arguments_round_trip() {
     each_backend(async |fixture| {
         let (shop, guard) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let mut last = None;
@@ -180,7 +180,7 @@ async fn an_argument_that_json_does_not_have_comes_back_equal() {
 }
 
 #[tokio::test]
-async fn a_call_for_an_invalid_key_is_an_error_and_not_stored() {
+async fn invalid_key_fails_without_enqueuing() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let error = lock_error(ship_traced(&shop, "x".repeat(2_000), Action::Succeed).await);
@@ -192,7 +192,7 @@ async fn a_call_for_an_invalid_key_is_an_error_and_not_stored() {
 }
 
 #[tokio::test]
-async fn a_call_for_a_key_of_another_type_is_an_error_and_not_stored() {
+async fn key_of_wrong_redis_type_fails_without_enqueuing() {
     let fixture = Fixture::redis().await;
     let shop = Shop::new(fixture.manager());
     fixture.server().unwrap().cli(&["LPUSH", "lock:order:7", "a", "list"]);
@@ -203,7 +203,7 @@ async fn a_call_for_a_key_of_another_type_is_an_error_and_not_stored() {
 }
 
 #[tokio::test]
-async fn a_foreign_value_under_the_name_of_the_queue_is_left_alone_and_named() {
+async fn foreign_value_at_queue_key_is_reported_and_kept() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let (shop, _held) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);

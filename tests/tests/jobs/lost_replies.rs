@@ -108,17 +108,17 @@ async fn lose_each_reply(action: Action, succeeds: bool) {
 }
 
 #[tokio::test]
-async fn a_call_is_stored_once_and_runs_once_whichever_reply_of_its_life_is_lost() {
+async fn job_runs_once_whichever_reply_is_lost() {
     lose_each_reply(Action::Sleep { ms: 5 }, true).await;
 }
 
 #[tokio::test]
-async fn a_call_is_one_dead_letter_whichever_reply_of_its_life_is_lost() {
+async fn failing_job_becomes_one_dead_letter_whichever_reply_is_lost() {
     lose_each_reply(fail(), false).await;
 }
 
 #[tokio::test]
-async fn a_call_is_handed_back_when_the_reply_to_that_is_lost() {
+async fn stopping_worker_returns_job_despite_lost_reply() {
     let server = RedisServer::start();
     let clients = Clients::to(&server, "back:").await;
     let shop = Shop::new(&clients.proxied);
@@ -150,7 +150,7 @@ async fn with_dead_letters(server: &RedisServer) -> (Clients, Shop, Vec<Ticket>)
 }
 
 #[tokio::test]
-async fn cancelling_says_what_it_did_when_its_reply_is_lost() {
+async fn cancel_reports_success_despite_lost_reply() {
     let server = RedisServer::start();
     let clients = Clients::to(&server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
@@ -165,7 +165,7 @@ async fn cancelling_says_what_it_did_when_its_reply_is_lost() {
 }
 
 #[tokio::test]
-async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
+async fn retry_reports_success_despite_lost_reply() {
     let server = RedisServer::start();
     let (clients, shop, tickets) = with_dead_letters(&server).await;
     clients.proxy.lose_reply_to("{queue:");
@@ -181,7 +181,7 @@ async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
 }
 
 #[tokio::test]
-async fn a_call_that_has_died_once_more_is_not_retried_by_the_same_request() {
+async fn resent_retry_does_not_requeue_job_that_died_again() {
     let server = RedisServer::start();
     let (clients, shop, tickets) = with_dead_letters(&server).await;
     let worker = shop.work(&clients.direct);
@@ -203,7 +203,7 @@ async fn a_call_that_has_died_once_more_is_not_retried_by_the_same_request() {
 }
 
 #[tokio::test]
-async fn sending_all_back_and_forgetting_them_is_complete_when_a_reply_is_lost() {
+async fn retry_all_and_purge_complete_despite_lost_reply() {
     let server = RedisServer::start();
     for number in 1..=3 {
         let (clients, shop, _) = with_dead_letters(&server).await;
@@ -225,7 +225,7 @@ async fn sending_all_back_and_forgetting_them_is_complete_when_a_reply_is_lost()
 }
 
 #[tokio::test]
-async fn looking_answers_when_a_reply_is_lost() {
+async fn read_operations_succeed_despite_lost_reply() {
     let server = RedisServer::start();
     let (clients, _, tickets) = with_dead_letters(&server).await;
     let queue = clients.proxied.queue();
@@ -241,7 +241,7 @@ async fn looking_answers_when_a_reply_is_lost() {
 }
 
 #[tokio::test]
-async fn storing_that_is_never_answered_is_unavailable_within_5_s() {
+async fn enqueue_without_reply_is_unavailable_within_5_s() {
     let server = RedisServer::start();
     let clients = Clients::to(&server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
@@ -257,7 +257,7 @@ async fn storing_that_is_never_answered_is_unavailable_within_5_s() {
 }
 
 #[tokio::test]
-async fn a_settlement_that_cannot_be_sent_for_a_while_is_made_up_for_and_the_call_runs_once() {
+async fn job_is_settled_after_disconnect_and_runs_once() {
     let server = RedisServer::start();
     let clients = Clients::to(&server, "lock:").await;
     let shop = Shop::new(&clients.proxied);

@@ -6,7 +6,7 @@ use lock_tests::{each_backend, eventually};
 use crate::support::{Action, BELOW_POLL_INTERVAL, Shop, counts, hold, until_done, waiting};
 
 #[tokio::test]
-async fn workers_of_different_namespaces_do_not_see_each_others_calls() {
+async fn namespaces_share_neither_jobs_nor_locks() {
     each_backend(async |fixture| {
         let ours = fixture.builder().namespace("ours:").connect().await.unwrap();
         let theirs = fixture.builder().namespace("theirs:").connect().await.unwrap();
@@ -32,7 +32,7 @@ async fn workers_of_different_namespaces_do_not_see_each_others_calls() {
 }
 
 #[tokio::test]
-async fn namespaces_of_odd_letters_have_their_calls_each_its_own() {
+async fn namespaces_with_special_characters_have_separate_queues() {
     each_backend(async |fixture| {
         let names = ["", "{a}:", "}", "{a}{b", "a b\n", "lock:{queue:lock:}", "ä"];
         let mut all: Vec<(LockManager, Shop)> = Vec::new();

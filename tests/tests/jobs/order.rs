@@ -8,7 +8,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn the_order_stands_when_a_call_waits_for_its_next_attempt() {
+async fn postponed_job_keeps_its_place() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -25,7 +25,7 @@ async fn the_order_stands_when_a_call_waits_for_its_next_attempt() {
 }
 
 #[tokio::test]
-async fn the_order_stands_for_each_of_many_keys() {
+async fn each_key_keeps_order_with_several_callers_and_workers() {
     each_backend(async |fixture| {
         const KEYS: u64 = 3;
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
@@ -65,7 +65,7 @@ async fn the_order_stands_for_each_of_many_keys() {
 }
 
 #[tokio::test]
-async fn a_call_whose_lock_is_taken_holds_up_no_other_key_even_at_concurrency_one() {
+async fn held_lock_delays_no_other_key_at_concurrency_one() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 1).await;
@@ -85,7 +85,7 @@ async fn a_call_whose_lock_is_taken_holds_up_no_other_key_even_at_concurrency_on
 }
 
 #[tokio::test]
-async fn a_direct_call_goes_behind_the_unfinished_calls_of_its_key_but_not_behind_a_dead_letter() {
+async fn direct_call_queues_behind_unfinished_jobs_but_not_dead_letters() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         shop.enqueue_free(1, "old", Action::Succeed).await;
@@ -103,7 +103,7 @@ async fn a_direct_call_goes_behind_the_unfinished_calls_of_its_key_but_not_behin
 }
 
 #[tokio::test]
-async fn the_order_stands_when_logical_replication_has_left_the_sequence_behind() {
+async fn order_survives_restart_of_postgres_sequence() {
     let fixture = Fixture::postgres().await;
     let (shop, names) = (Shop::new(fixture.manager()), ["1", "2", "3", "4", "5", "6", "7", "8"]);
     let mut last = None;
@@ -121,7 +121,7 @@ async fn the_order_stands_when_logical_replication_has_left_the_sequence_behind(
 }
 
 #[tokio::test]
-async fn a_worker_finds_all_functions_by_itself() {
+async fn jobs_of_different_functions_and_delays_keep_order() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;

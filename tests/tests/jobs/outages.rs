@@ -25,7 +25,7 @@ fn restore_memory(server: &RedisServer) {
 }
 
 #[tokio::test]
-async fn storing_is_unavailable_when_the_server_is_out_of_memory_and_nothing_is_stored() {
+async fn enqueue_is_unavailable_while_server_is_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
@@ -38,7 +38,7 @@ async fn storing_is_unavailable_when_the_server_is_out_of_memory_and_nothing_is_
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
+async fn enqueue_is_unavailable_without_access_to_queue_keys() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
@@ -50,7 +50,7 @@ async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
 }
 
 #[tokio::test]
-async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
+async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
@@ -77,7 +77,7 @@ async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
 }
 
 #[tokio::test]
-async fn waiting_calls_run_when_the_server_has_memory_again() {
+async fn waiting_jobs_run_after_server_regains_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let good = shop.enqueue_retrying(7, "good", Action::Succeed).await;
@@ -100,7 +100,7 @@ async fn waiting_calls_run_when_the_server_has_memory_again() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_a_replica_now_is_unavailable_and_runs_the_calls_when_it_is_none() {
+async fn demoted_server_is_unavailable_until_promoted_again() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -120,7 +120,7 @@ async fn a_server_that_is_a_replica_now_is_unavailable_and_runs_the_calls_when_i
 }
 
 #[tokio::test]
-async fn a_worker_stops_in_time_though_its_server_hangs() {
+async fn worker_stops_in_time_while_server_hangs() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let shop = Shop::new(fixture.manager());
@@ -142,7 +142,7 @@ async fn a_worker_stops_in_time_though_its_server_hangs() {
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_at_once() {
+async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
     let server = RedisServer::start();
     let builder = || LockManager::builder().url(server.url());
     let (one, two) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
@@ -180,7 +180,7 @@ async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_
 }
 
 #[tokio::test]
-async fn a_backend_that_hangs_is_unavailable_within_5_s_and_nothing_is_stored() {
+async fn hung_server_is_unavailable_within_5_s_and_enqueues_nothing() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
@@ -194,7 +194,7 @@ async fn a_backend_that_hangs_is_unavailable_within_5_s_and_nothing_is_stored() 
 }
 
 #[tokio::test]
-async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
+async fn killed_server_is_unavailable_within_5_s() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -214,7 +214,7 @@ async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
 }
 
 #[tokio::test]
-async fn a_worker_goes_on_when_the_server_was_away() {
+async fn worker_continues_after_server_pause() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
@@ -236,7 +236,7 @@ async fn a_worker_goes_on_when_the_server_was_away() {
 }
 
 #[tokio::test]
-async fn a_worker_starts_while_its_backend_is_away_and_works_when_it_comes_back() {
+async fn worker_started_during_outage_runs_jobs_afterwards() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);

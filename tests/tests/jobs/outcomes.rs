@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_call_whose_body_returns_is_done_and_gone() {
+async fn successful_job_is_done_and_removed() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "good", Action::Succeed).await;
@@ -27,7 +27,7 @@ async fn a_call_whose_body_returns_is_done_and_gone() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text() {
+async fn error_in_last_attempt_makes_dead_letter_with_message() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "bad", fail()).await;
@@ -58,7 +58,7 @@ async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text
 }
 
 #[tokio::test]
-async fn a_panic_of_the_body_in_its_last_attempt_is_a_dead_letter_and_the_worker_goes_on() {
+async fn panic_in_last_attempt_makes_dead_letter_and_worker_continues() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop
@@ -79,7 +79,7 @@ async fn a_panic_of_the_body_in_its_last_attempt_is_a_dead_letter_and_the_worker
 }
 
 #[tokio::test]
-async fn the_lock_is_free_soon_after_a_stored_body_ended_however_it_did() {
+async fn job_releases_lock_after_success_error_and_panic() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
@@ -96,7 +96,7 @@ async fn the_lock_is_free_soon_after_a_stored_body_ended_however_it_did() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_lost_each_time_exhausts_the_call() {
+async fn losing_every_lease_exhausts_attempts() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(
@@ -119,7 +119,7 @@ async fn a_lease_that_is_lost_each_time_exhausts_the_call() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_taken_away_from_a_stored_body_lets_the_call_be_tried_again() {
+async fn job_is_retried_after_force_release() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(
@@ -140,7 +140,7 @@ async fn a_lock_that_is_taken_away_from_a_stored_body_lets_the_call_be_tried_aga
 }
 
 #[tokio::test]
-async fn a_compensation_that_succeeds_ends_the_call_whose_lease_was_lost() {
+async fn successful_compensation_completes_job() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(
@@ -158,7 +158,7 @@ async fn a_compensation_that_succeeds_ends_the_call_whose_lease_was_lost() {
 }
 
 #[tokio::test]
-async fn a_compensation_that_fails_lets_the_call_be_tried_again_until_it_is_a_dead_letter() {
+async fn failing_compensation_is_retried_until_dead_letter() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(
@@ -179,7 +179,7 @@ async fn a_compensation_that_fails_lets_the_call_be_tried_again_until_it_is_a_de
 }
 
 #[tokio::test]
-async fn a_lock_that_can_never_be_had_makes_the_call_a_dead_letter() {
+async fn lock_key_of_wrong_redis_type_makes_dead_letter() {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let ticket = enqueue_with(
@@ -203,7 +203,7 @@ async fn a_lock_that_can_never_be_had_makes_the_call_a_dead_letter() {
 }
 
 #[tokio::test]
-async fn a_running_call_says_who_runs_it_and_since_which_attempt() {
+async fn running_job_reports_worker_and_lease_expiry() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;

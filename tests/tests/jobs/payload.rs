@@ -20,7 +20,7 @@ pub(crate) fn payload(server: &RedisServer, ticket: Ticket) -> Value {
 }
 
 #[tokio::test]
-async fn arguments_are_stored_by_name_and_the_state_is_not() {
+async fn payload_has_named_arguments_and_no_state() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
@@ -42,7 +42,7 @@ async fn arguments_are_stored_by_name_and_the_state_is_not() {
 }
 
 #[tokio::test]
-async fn arguments_arrive_as_they_were_sent() {
+async fn unusual_and_large_arguments_round_trip() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let large = "ä".repeat(500_000);
@@ -70,7 +70,7 @@ async fn arguments_arrive_as_they_were_sent() {
 }
 
 #[tokio::test]
-async fn an_operator_finds_versioned_json_in_redis() {
+async fn redis_payload_is_versioned_json() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
@@ -85,7 +85,7 @@ async fn an_operator_finds_versioned_json_in_redis() {
 }
 
 #[tokio::test]
-async fn all_keys_of_a_queue_are_in_one_slot_and_apart_from_the_locks() {
+async fn all_queue_keys_share_one_prefix_and_hash_slot() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let worker = shop.work(fixture.manager());
@@ -97,9 +97,9 @@ async fn all_keys_of_a_queue_are_in_one_slot_and_apart_from_the_locks() {
     shop.enqueue(3, "waits", Action::Succeed).await;
     ship_by_default(&shop, 3).await.unwrap();
     let keys = server.keys();
-    let of_the_queue: Vec<_> = keys.iter().filter(|key| key.contains("queue")).collect();
-    assert!(!of_the_queue.is_empty(), "{keys:?}");
-    for key in of_the_queue {
+    let of_queue: Vec<_> = keys.iter().filter(|key| key.contains("queue")).collect();
+    assert!(!of_queue.is_empty(), "{keys:?}");
+    for key in of_queue {
         assert!(key.starts_with("lock:distributed-lock:{queue:lock:}"), "{key}");
     }
     worker.stop().await;

@@ -23,7 +23,7 @@ fn rules(row: &str) -> Vec<&'static str> {
 }
 
 /// A manager of a user with what locks and jobs need, and nothing else.
-async fn least(server: &RedisServer) -> LockManager {
+async fn least_privileged(server: &RedisServer) -> LockManager {
     let rules = rules("| jobs");
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
     command.extend(rules);
@@ -38,9 +38,9 @@ async fn least(server: &RedisServer) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() {
+async fn permissions_from_guide_allow_every_job_operation() {
     let server = RedisServer::start();
-    let locks = least(&server).await;
+    let locks = least_privileged(&server).await;
     let (shop, queue) = (Shop::new(&locks), locks.queue());
     let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
     // Stored, claimed, kept for longer than its claim, done.
@@ -76,9 +76,9 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() 
 }
 
 #[tokio::test]
-async fn a_user_with_rights_for_locks_only_gets_an_error_with_the_missing_rights_and_may_use_locks() {
+async fn missing_job_permissions_are_named_and_locks_still_work() {
     let server = RedisServer::start();
-    let locks = least(&server).await;
+    let locks = least_privileged(&server).await;
     server.cli(&["ACL", "SETUSER", "locker", "-hset", "-zadd", "-hget"]);
     let shop = Shop::new(&locks);
     let guard = hold(&locks, 7).await;

@@ -33,7 +33,7 @@ async fn requests(proxy: &Proxy) -> usize {
 }
 
 #[tokio::test]
-async fn an_idle_worker_makes_no_traffic_to_speak_of() {
+async fn idle_worker_sends_few_requests() {
     let (_server, proxy, proxied, _) = behind_proxy().await;
     let worker = Shop::new(&proxied).work(&proxied);
     let requests = requests(&proxy).await;
@@ -42,7 +42,7 @@ async fn an_idle_worker_makes_no_traffic_to_speak_of() {
 }
 
 #[tokio::test]
-async fn a_worker_that_waits_for_many_taken_locks_does_not_poll() {
+async fn worker_does_not_poll_for_held_locks() {
     const JOBS: u64 = 20;
     let (_server, proxy, proxied, direct) = behind_proxy().await;
     let shop = Shop::new(&direct);
@@ -62,7 +62,7 @@ async fn a_worker_that_waits_for_many_taken_locks_does_not_poll() {
 }
 
 #[tokio::test]
-async fn a_call_that_finds_its_lock_free_asks_the_queue_once_and_writes_nothing_there() {
+async fn direct_call_reads_queue_once_and_writes_no_queue_key() {
     let (server, proxy, proxied, _) = behind_proxy().await;
     let shop = Shop::new(&proxied);
     ship(&shop, 7, "direct".into(), Action::Succeed).await.unwrap();
@@ -77,7 +77,7 @@ async fn a_call_that_finds_its_lock_free_asks_the_queue_once_and_writes_nothing_
 }
 
 #[tokio::test]
-async fn a_queue_that_is_empty_again_leaves_few_keys_behind_forever() {
+async fn drained_queue_leaves_few_permanent_keys() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -95,7 +95,7 @@ async fn a_queue_that_is_empty_again_leaves_few_keys_behind_forever() {
 }
 
 #[tokio::test]
-async fn a_worker_without_room_asks_for_no_more() {
+async fn worker_at_full_concurrency_does_not_poll() {
     let (_server, proxy, proxied, direct) = behind_proxy().await;
     let shop = Shop::new(&direct);
     for order in 0..20 {
@@ -110,7 +110,7 @@ async fn a_worker_without_room_asks_for_no_more() {
 }
 
 #[tokio::test]
-async fn a_worker_whose_server_is_away_does_not_run_against_the_wall() {
+async fn worker_backs_off_while_server_refuses_connections() {
     let (_server, proxy, proxied, _) = behind_proxy().await;
     let worker = Shop::new(&proxied).work(&proxied);
     proxy.refuse(true);
@@ -138,7 +138,7 @@ async fn workers_do_not_poll_for_unsupported_jobs() {
 }
 
 #[tokio::test]
-async fn with_a_backlog_a_poll_does_not_wait_for_the_reply_to_the_last_one() {
+async fn worker_with_backlog_pipelines_polls() {
     let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
@@ -160,7 +160,7 @@ async fn with_a_backlog_a_poll_does_not_wait_for_the_reply_to_the_last_one() {
 }
 
 #[tokio::test]
-async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
+async fn distant_worker_batches_polls_for_finished_jobs() {
     const CONCURRENCY: usize = 64;
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(40)).await;
@@ -192,7 +192,7 @@ async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
 }
 
 #[tokio::test]
-async fn a_worker_with_a_backlog_asks_for_the_next_job_before_the_last_one_is_settled() {
+async fn worker_with_backlog_polls_before_last_job_is_settled() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     let mut tickets = Vec::new();
@@ -217,7 +217,7 @@ async fn a_worker_with_a_backlog_asks_for_the_next_job_before_the_last_one_is_se
 }
 
 #[tokio::test]
-async fn no_client_sends_a_time_of_its_own() {
+async fn client_clock_is_never_sent_to_redis() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let locks = LockManager::connect(&proxy.url()).await.unwrap();

@@ -30,7 +30,7 @@ async fn connected(locks: &LockManager) {
 }
 
 #[tokio::test]
-async fn nothing_stored_is_lost_by_a_restart_with_an_append_only_file() {
+async fn restart_with_aof_loses_no_job() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -81,7 +81,7 @@ async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, S
 }
 
 #[tokio::test]
-async fn calls_go_on_in_their_order_when_the_server_restarts_under_a_worker() {
+async fn jobs_keep_order_across_server_restarts() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -116,7 +116,7 @@ async fn calls_go_on_in_their_order_when_the_server_restarts_under_a_worker() {
 }
 
 #[tokio::test]
-async fn a_call_that_ran_through_a_restart_is_settled_and_runs_once() {
+async fn job_running_during_restart_is_settled_and_runs_once() {
     let mut server = durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -131,7 +131,7 @@ async fn a_call_that_ran_through_a_restart_is_settled_and_runs_once() {
 }
 
 #[tokio::test]
-async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everything() {
+async fn worker_runs_new_jobs_after_server_loses_all_data() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -148,7 +148,7 @@ async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everythi
 }
 
 #[tokio::test]
-async fn scripts_that_the_server_forgot_are_sent_again() {
+async fn scripts_are_reloaded_after_script_flush() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);

@@ -25,7 +25,7 @@ async fn enqueue_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
 }
 
 #[tokio::test]
-async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
+async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let old = WorkerTask::start(old_worker(&shop, locks));
@@ -64,7 +64,7 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
 }
 
 #[tokio::test]
-async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
+async fn backlog_of_unsupported_jobs_blocks_neither_worker() {
     // More than two polls can return.
     const JOBS: u64 = 250;
     each_backend(async |fixture| {
@@ -104,7 +104,7 @@ async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
 }
 
 #[tokio::test]
-async fn two_programs_that_share_a_namespace_run_their_own_calls() {
+async fn applications_sharing_namespace_run_their_own_jobs() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).namespace("shared:");
     let locks = builder.connect().await.unwrap();
@@ -129,7 +129,7 @@ async fn two_programs_that_share_a_namespace_run_their_own_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_nobody_has_known_for_an_hour_is_a_dead_letter_and_lets_the_next_one_run() {
+async fn job_unsupported_for_one_hour_becomes_dead_letter() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let ticket = shop.enqueue_free(7, "unknown", Action::Succeed).await;
@@ -152,7 +152,7 @@ async fn a_call_that_nobody_has_known_for_an_hour_is_a_dead_letter_and_lets_the_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_worker_had_no_room_for_an_hour_is_no_dead_letter() {
+async fn job_supported_only_by_busy_worker_is_no_dead_letter() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let busy = WorkerTask::start(shop.worker(&locks).concurrency(1));

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 /// Waits until the call is stored and nobody runs it; as it was handed back, it was not tried.
-async fn handed_back(locks: &LockManager, ticket: Ticket) {
+async fn until_returned(locks: &LockManager, ticket: Ticket) {
     eventually("the call is handed back", BELOW_POLL_INTERVAL, async || {
         waiting(locks).await == 1
     })
@@ -28,7 +28,7 @@ async fn handed_back(locks: &LockManager, ticket: Ticket) {
 }
 
 #[tokio::test]
-async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
+async fn stopping_worker_waits_for_running_bodies() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
@@ -51,7 +51,7 @@ async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
 }
 
 #[tokio::test]
-async fn a_worker_that_stops_takes_no_more_calls() {
+async fn stopping_worker_takes_no_new_jobs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let first = shop.enqueue_free(1, "runs", Action::Gate).await;
@@ -76,7 +76,7 @@ async fn a_worker_that_stops_takes_no_more_calls() {
 }
 
 #[tokio::test]
-async fn a_worker_that_stops_during_a_poll_hands_its_jobs_back() {
+async fn worker_stopped_during_poll_returns_leased_jobs() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
@@ -92,11 +92,11 @@ async fn a_worker_that_stops_during_a_poll_hands_its_jobs_back() {
     proxy.thaw();
     promptly("the worker stops", stopped).await.unwrap().unwrap();
     assert_eq!(shop.started(), [""; 0]);
-    handed_back(fixture.manager(), ticket).await;
+    until_returned(fixture.manager(), ticket).await;
 }
 
 #[tokio::test]
-async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back() {
+async fn body_outlasting_grace_is_dropped_and_job_returned() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
@@ -105,7 +105,7 @@ async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back()
         worker.stop().await;
         assert_eq!(shop.running(), 0, "the body outlives its worker");
         // Handed back when the worker has ended, and not only when its claim does.
-        handed_back(fixture.another_manager(), ticket).await;
+        until_returned(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
         until_done(locks, ticket).await;
         assert_eq!(shop.runs("slow"), 2);
@@ -116,7 +116,7 @@ async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back()
 }
 
 #[tokio::test]
-async fn a_call_is_done_if_its_worker_is_dropped_between_the_success_and_the_release() {
+async fn job_is_done_if_worker_is_dropped_before_release() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(1)).await;
         let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
@@ -134,7 +134,7 @@ async fn a_call_is_done_if_its_worker_is_dropped_between_the_success_and_the_rel
 }
 
 #[tokio::test]
-async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() {
+async fn dropped_worker_drops_bodies_and_returns_jobs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
@@ -142,7 +142,7 @@ async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() 
         shop.until_running(1).await;
         worker.abort().await;
         eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
-        handed_back(fixture.another_manager(), ticket).await;
+        until_returned(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
         until_done(locks, ticket).await;
         assert_exclusive(&shop);
@@ -152,7 +152,7 @@ async fn a_worker_that_is_dropped_drops_its_bodies_and_hands_their_calls_back() 
 }
 
 #[tokio::test]
-async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key() {
+async fn returned_job_keeps_its_place() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         shop.enqueue_free(7, "first", Action::HangOnce).await;
@@ -169,7 +169,7 @@ async fn a_call_that_was_handed_back_still_runs_before_later_calls_for_its_key()
 }
 
 #[tokio::test]
-async fn handing_back_again_and_again_exhausts_no_call() {
+async fn returning_job_uses_no_attempt() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(locks, 7).await;
@@ -181,14 +181,14 @@ async fn handing_back_again_and_again_exhausts_no_call() {
             let worker = WorkerTask::start(shop.worker(locks).grace(ms(1)));
             shop.until_started(round).await;
             worker.stop().await;
-            handed_back(locks, ticket).await;
+            until_returned(locks, ticket).await;
         }
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_worker_ends_when_its_manager_is_shut_down_and_its_calls_stay() {
+async fn manager_shutdown_stops_worker_and_keeps_its_jobs() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.another_manager());
         let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
@@ -217,7 +217,7 @@ async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Resu
 }
 
 #[tokio::test]
-async fn a_stored_body_gets_a_second_lock_while_its_manager_shuts_down() {
+async fn running_job_acquires_second_lock_and_finishes_during_shutdown() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_with_another(&shop, 7, 8)).await;
@@ -241,7 +241,7 @@ async fn a_stored_body_gets_a_second_lock_while_its_manager_shuts_down() {
 }
 
 #[tokio::test]
-async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
+async fn worker_returns_jobs_when_its_runtime_ends() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;

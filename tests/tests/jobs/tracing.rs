@@ -18,9 +18,8 @@ fn events_with(text: &str) -> Vec<Traced> {
 
 /// The spans around runs of this call's body, one for each run that has begun.
 fn runs(name: &str) -> Vec<Fields> {
-    let of_the_body =
-        |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("name") == name;
-    let events = Traces::of_process().events(of_the_body);
+    let of_body = |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("name") == name;
+    let events = Traces::of_process().events(of_body);
     let run = |event: Traced| event.spans.into_iter().find(|(span, _)| *span == "job");
     events.into_iter().filter_map(run).map(|(_, fields)| fields).collect()
 }
@@ -32,7 +31,7 @@ async fn enqueue_traced(locks: &LockManager, shop: &Shop, name: &str, action: Ac
 }
 
 #[tokio::test]
-async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_body() {
+async fn successful_job_has_enqueue_event_and_span_without_warnings() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("run-{}", fixture.name()));
@@ -59,7 +58,7 @@ async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_bo
 }
 
 #[tokio::test]
-async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
+async fn direct_call_has_no_job_span() {
     Traces::of_process();
     each_backend(async |fixture| {
         let name = format!("direct-{}", fixture.name());
@@ -73,7 +72,7 @@ async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
+async fn dead_letter_logs_warning_with_key_ticket_and_reason() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
@@ -97,7 +96,7 @@ async fn a_dead_letter_is_a_warning_with_its_key_ticket_and_reason() {
 }
 
 #[tokio::test]
-async fn redacted_keys_are_in_no_span_and_no_event() {
+async fn redacted_key_appears_in_no_span_or_event() {
     Traces::of_process();
     each_backend(async |fixture| {
         let locks = fixture.builder().redact_keys(true).connect().await.unwrap();
@@ -143,7 +142,7 @@ impl TracePropagation for Requests {
 }
 
 #[tokio::test]
-async fn the_context_of_the_caller_arrives_where_its_call_runs() {
+async fn trace_context_propagates_from_caller_to_job() {
     Traces::of_process();
     each_backend(async |fixture| {
         let builder = || fixture.builder().trace_propagation(Requests);
@@ -166,7 +165,7 @@ async fn the_context_of_the_caller_arrives_where_its_call_runs() {
 }
 
 #[tokio::test]
-async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
+async fn worker_without_propagation_ignores_trace_context() {
     Traces::of_process();
     each_backend(async |fixture| {
         let caller = fixture.builder().trace_propagation(Requests).connect().await.unwrap();
@@ -199,7 +198,7 @@ async fn invoice(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()
 }
 
 #[tokio::test]
-async fn failed_attempts_are_a_few_warnings_with_all_causes() {
+async fn failure_warnings_are_throttled_and_include_error_sources() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
     for number in 0..50 {
         enqueue_with(&locks, &format!("invoice:{number}"), invoice(&locks, number)).await;

@@ -40,7 +40,7 @@ async fn every_kind_of_release_wakes_worker() {
 }
 
 #[tokio::test]
-async fn a_call_runs_soon_after_the_lock_has_expired_and_not_before() {
+async fn job_runs_when_lock_expires_and_not_before() {
     each_backend(async |fixture| {
         let (ttl, started) = (ms(1_500), Instant::now());
         let lock = fixture.another_manager().lock(key(7)).ttl(ttl).never_renew();
@@ -59,7 +59,7 @@ async fn a_call_runs_soon_after_the_lock_has_expired_and_not_before() {
 }
 
 #[tokio::test]
-async fn a_call_runs_soon_after_a_foreign_clients_lock_has_expired() {
+async fn job_runs_when_foreign_lock_expires() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:order:7", "somebody-else", "NX", "PX", "1500"]);
@@ -72,7 +72,7 @@ async fn a_call_runs_soon_after_a_foreign_clients_lock_has_expired() {
 }
 
 #[tokio::test]
-async fn a_call_runs_by_its_due_time_when_nothing_wakes_anybody() {
+async fn job_runs_at_due_time_without_notification() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:order:7", "somebody-else", "NX", "PX", "60000"]);
@@ -86,7 +86,7 @@ async fn a_call_runs_by_its_due_time_when_nothing_wakes_anybody() {
 }
 
 #[tokio::test]
-async fn no_release_is_missed_that_falls_into_the_moment_of_storing() {
+async fn release_racing_with_enqueue_is_never_missed() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(locks);
@@ -113,7 +113,7 @@ async fn no_release_is_missed_that_falls_into_the_moment_of_storing() {
 }
 
 #[tokio::test]
-async fn a_waiting_worker_whose_connections_are_cut_is_woken_all_the_same() {
+async fn worker_is_woken_after_its_connections_are_killed() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let guard = hold(fixture.another_manager(), 7).await;

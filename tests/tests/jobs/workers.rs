@@ -9,7 +9,7 @@ use lock_tests::each_backend;
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, get_job, ms, promptly, until_done};
 
 #[tokio::test]
-async fn the_last_state_of_a_type_counts() {
+async fn last_state_of_each_type_wins() {
     each_backend(async |fixture| {
         let (first, last) = (Shop::new(fixture.manager()), Shop::new(fixture.manager()));
         let ticket = first.enqueue_free(7, "job", Action::Succeed).await;
@@ -42,7 +42,7 @@ async fn worker_with_invalid_settings_fails_to_start() {
 }
 
 #[tokio::test]
-async fn a_worker_that_is_to_stop_already_runs_nothing() {
+async fn worker_stopped_before_start_leaves_no_body_unfinished() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         shop.enqueue_free(7, "job", Action::Succeed).await;
@@ -56,7 +56,7 @@ async fn a_worker_that_is_to_stop_already_runs_nothing() {
 }
 
 #[tokio::test]
-async fn a_worker_of_a_manager_that_is_shut_down_ends_at_once() {
+async fn worker_of_shut_down_manager_ends_promptly() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.worker(locks);
@@ -68,7 +68,7 @@ async fn a_worker_of_a_manager_that_is_shut_down_ends_at_once() {
 }
 
 #[tokio::test]
-async fn two_workers_share_the_calls() {
+async fn two_workers_share_jobs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let first = shop.enqueue_free(1, "one", Action::Gate).await;
@@ -118,7 +118,7 @@ async fn competing_workers_run_each_job_once() {
 }
 
 #[tokio::test]
-async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
+async fn worker_runs_at_most_its_concurrency_of_bodies() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let (default, limited) = (Shop::new(locks), Shop::new(locks));

@@ -4,10 +4,10 @@ use crate::{locked, run};
 use lock_runtime::{LockError, distributed_lock};
 use std::fmt::Debug;
 
-type Answer<T> = Result<T, LockError>;
+type LockResult<T> = Result<T, LockError>;
 
 #[test]
-fn early_returns_coerce_as_in_the_plain_function() {
+fn early_returns_coerce_as_in_plain_function() {
     #[distributed_lock(key = "body:coerce")]
     async fn ship(early: bool) -> Result<Box<dyn Debug>, Box<dyn std::error::Error>> {
         if early {
@@ -16,7 +16,7 @@ fn early_returns_coerce_as_in_the_plain_function() {
         Ok(Box::new("x"))
     }
     #[distributed_lock(key = "body:coerce")]
-    async fn slice(early: bool) -> Answer<&'static [u8]> {
+    async fn slice(early: bool) -> LockResult<&'static [u8]> {
         if early {
             return Ok(&[1, 2]);
         }
@@ -28,9 +28,9 @@ fn early_returns_coerce_as_in_the_plain_function() {
 }
 
 #[test]
-fn inference_reaches_into_the_body() {
+fn return_type_drives_inference_in_body() {
     #[distributed_lock(key = "body:inference")]
-    async fn ship() -> Answer<Vec<u16>> {
+    async fn ship() -> LockResult<Vec<u16>> {
         let mut list = Vec::new();
         if let Ok(n) = "1".parse() {
             list.push(n);
@@ -41,9 +41,9 @@ fn inference_reaches_into_the_body() {
 }
 
 #[test]
-fn items_constants_and_imports_in_the_body() {
+fn body_may_declare_items_and_imports() {
     #[distributed_lock(key = "body:items")]
-    async fn ship() -> Answer<usize> {
+    async fn ship() -> LockResult<usize> {
         use std::collections::BTreeMap;
         const SIZE: usize = 2;
         struct Local;
@@ -57,26 +57,26 @@ fn items_constants_and_imports_in_the_body() {
 }
 
 #[test]
-fn an_import_in_the_body_that_shadows_the_types_of_the_signature() {
+fn import_in_body_may_shadow_type_in_signature() {
     mod kinds {
         #[derive(Debug)]
         #[allow(clippy::enum_variant_names)]
         pub(super) enum Kinds {
-            Answer,
+            LockResult,
         }
     }
     #[distributed_lock(key = "body:shadow")]
-    async fn ship() -> Answer<String> {
+    async fn ship() -> LockResult<String> {
         use kinds::Kinds::*;
-        Ok(format!("{:?}", Answer))
+        Ok(format!("{:?}", LockResult))
     }
-    assert_eq!(run(ship()).unwrap(), "Answer");
+    assert_eq!(run(ship()).unwrap(), "LockResult");
 }
 
 #[test]
-fn recursion_with_other_keys() {
+fn function_may_recurse_with_other_keys() {
     #[distributed_lock(key = "body:recursion:<n>")]
-    async fn count(n: u8) -> Answer<u8> {
+    async fn count(n: u8) -> LockResult<u8> {
         assert!(locked());
         if n == 0 {
             return Ok(0);
@@ -84,11 +84,11 @@ fn recursion_with_other_keys() {
         Ok(Box::pin(count(n - 1)).await? + 1)
     }
     #[distributed_lock(key = "body:even:<n>")]
-    async fn even(n: u8) -> Answer<bool> {
+    async fn even(n: u8) -> LockResult<bool> {
         if n == 0 { Ok(true) } else { Box::pin(odd(n - 1)).await }
     }
     #[distributed_lock(key = "body:odd:<n>")]
-    async fn odd(n: u8) -> Answer<bool> {
+    async fn odd(n: u8) -> LockResult<bool> {
         if n == 0 { Ok(false) } else { Box::pin(even(n - 1)).await }
     }
     assert_eq!(run(count(5)).unwrap(), 5);
@@ -96,9 +96,9 @@ fn recursion_with_other_keys() {
 }
 
 #[test]
-fn closures_and_loops_with_labels() {
+fn body_may_use_closures_and_labeled_loops() {
     #[distributed_lock(key = "body:closures")]
-    async fn ship(list: Vec<u8>) -> Answer<u8> {
+    async fn ship(list: Vec<u8>) -> LockResult<u8> {
         let add = |a: u8, b: u8| a + b;
         let sum = 'outer: loop {
             for n in &list {

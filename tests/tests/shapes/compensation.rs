@@ -1,6 +1,6 @@
 //! `compensate`: which parameters it gets, and that the body is gone when it runs.
 
-use crate::mock_runtime::{LostReason, Noted, Refused, events, lose_the_next_lease, note};
+use crate::mock_runtime::{LostReason, Noted, Refused, events, lose_next_lease, note};
 use crate::run;
 use lock_runtime::distributed_lock;
 use std::future::pending;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 fn lost<T>(future: impl Future<Output = T>) -> T {
     events();
-    lose_the_next_lease();
+    lose_next_lease();
     run(future)
 }
 
@@ -28,7 +28,7 @@ fn compensation_provides_output_only_if_lease_is_lost() {
 }
 
 #[test]
-fn it_runs_after_the_body_and_the_lock_are_gone() {
+fn compensation_runs_after_body_drop_and_release() {
     #[distributed_lock(key = "k", compensate = undo(), crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         let _local = Noted("local");
@@ -47,7 +47,7 @@ fn it_runs_after_the_body_and_the_lock_are_gone() {
 }
 
 #[test]
-fn parameters_that_it_does_not_name_need_no_clone() {
+fn unused_parameters_need_not_be_clone() {
     #[distributed_lock(key = "k", compensate = refund(order.id, &reason), crate = crate::mock_runtime)]
     async fn locked(_id: Noted, order: Order, _value: &mut Vec<u8>) -> Result<String, Refused> {
         let _moved = order;
@@ -64,7 +64,7 @@ fn parameters_that_it_does_not_name_need_no_clone() {
 }
 
 #[test]
-fn a_field_or_a_path_with_the_name_of_a_parameter_is_not_that_parameter() {
+fn field_or_path_named_like_parameter_is_not_captured() {
     mod note {
         pub(super) const ID: u64 = 4;
     }
@@ -83,11 +83,11 @@ fn a_field_or_a_path_with_the_name_of_a_parameter_is_not_that_parameter() {
 }
 
 #[test]
-fn parameters_inside_format_strings_are_named() {
-    async fn say(text: String) -> Result<String, Refused> {
+fn parameters_in_format_strings_are_captured() {
+    async fn echo(text: String) -> Result<String, Refused> {
         Ok(text)
     }
-    #[distributed_lock(key = "k", compensate = say(format!("{id:?} {name} {{x}} {reason:?}")), crate = crate::mock_runtime)]
+    #[distributed_lock(key = "k", compensate = echo(format!("{id:?} {name} {{x}} {reason:?}")), crate = crate::mock_runtime)]
     async fn locked(id: u64, name: String, x: Noted) -> Result<String, Refused> {
         drop((name, x, id));
         pending().await
@@ -96,11 +96,11 @@ fn parameters_inside_format_strings_are_named() {
 }
 
 #[test]
-fn references_and_bindings_of_patterns_are_kept() {
-    async fn say(name: &str, x: u8, rest: &[u8], y: String) -> Result<String, Refused> {
+fn references_and_pattern_bindings_are_captured() {
+    async fn echo(name: &str, x: u8, rest: &[u8], y: String) -> Result<String, Refused> {
         Ok(format!("{name} {x} {rest:?} {y}"))
     }
-    #[distributed_lock(key = "k", compensate = say(name, *x, rest, y), crate = crate::mock_runtime)]
+    #[distributed_lock(key = "k", compensate = echo(name, *x, rest, y), crate = crate::mock_runtime)]
     async fn locked(name: &str, [x, rest @ ..]: &[u8; 3], (y, _): (String, Noted)) -> Result<String, Refused> {
         drop((name, x, rest, y));
         pending().await
@@ -144,7 +144,7 @@ impl Shop {
 }
 
 #[test]
-fn self_is_there_in_every_form_but_an_exclusive_one() {
+fn compensation_works_with_every_receiver() {
     assert_eq!(lost(Shop(1).by_reference(2)), Ok(3));
     assert_eq!(lost(Shop(1).by_value(2)), Ok(3));
     assert_eq!(lost(Arc::new(Shop(1)).by_arc(2)), Ok(3));
@@ -152,7 +152,7 @@ fn self_is_there_in_every_form_but_an_exclusive_one() {
 }
 
 #[test]
-fn under_async_trait_it_works_the_same() {
+fn compensation_works_under_async_trait() {
     #[async_trait::async_trait]
     trait Ship {
         async fn ship(&self, id: u64, (a, _): (u64, String)) -> Result<u64, Refused>;
@@ -169,7 +169,7 @@ fn under_async_trait_it_works_the_same() {
 }
 
 #[test]
-fn the_name_reason_is_the_one_that_the_user_wrote() {
+fn reason_resolves_through_macro_metavariable() {
     macro_rules! locked {
         ($name:ident, $compensate:expr) => {
             #[distributed_lock(key = "k", compensate = $compensate, crate = crate::mock_runtime)]
@@ -178,9 +178,9 @@ fn the_name_reason_is_the_one_that_the_user_wrote() {
             }
         };
     }
-    async fn say(reason: LostReason) -> Result<LostReason, Refused> {
+    async fn echo(reason: LostReason) -> Result<LostReason, Refused> {
         Ok(reason)
     }
-    locked!(ship, say(reason));
+    locked!(ship, echo(reason));
     assert_eq!(lost(ship()), Ok(LostReason::Taken));
 }

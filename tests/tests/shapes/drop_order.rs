@@ -38,7 +38,7 @@ fn order<F: Future>(future: F) -> String {
 }
 
 #[test]
-fn a_plain_function_drops_in_this_order() {
+fn plain_function_has_expected_drop_order() {
     #[allow(unused_variables)]
     async fn plain(a: Noted, b: Noted, _: Noted, _c: Noted, t: (Noted, Noted), how: End) -> Result<(), Refused> {
         let _local = Noted("local");
@@ -55,7 +55,7 @@ fn a_plain_function_drops_in_this_order() {
 }
 
 #[test]
-fn parameters_are_dropped_in_the_same_order_and_before_the_lock() {
+fn parameters_drop_in_plain_order_before_release() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked(a: Noted, b: Noted, _: Noted, _c: Noted, t: (Noted, Noted), how: End) -> Result<(), Refused> {
         let _local = Noted("local");
@@ -72,7 +72,7 @@ fn parameters_are_dropped_in_the_same_order_and_before_the_lock() {
 }
 
 #[test]
-fn what_a_pattern_binds_and_what_it_leaves_is_dropped_before_the_lock() {
+fn bound_and_unbound_parts_of_pattern_drop_before_release() {
     struct Pair {
         x: Noted,
         y: Noted,
@@ -95,7 +95,7 @@ fn what_a_pattern_binds_and_what_it_leaves_is_dropped_before_the_lock() {
 }
 
 #[test]
-fn a_pattern_that_binds_by_reference_is_dropped_before_the_lock() {
+fn ref_pattern_drops_before_release() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[allow(clippy::toplevel_ref_arg)]
     async fn locked(ref a: Noted, ref b @ (ref c, _): (Noted, Noted), how: End) -> Result<(), Refused> {
@@ -111,7 +111,7 @@ fn a_pattern_that_binds_by_reference_is_dropped_before_the_lock() {
 }
 
 #[test]
-fn self_by_value_is_dropped_before_the_lock() {
+fn self_by_value_drops_before_release() {
     struct Owner(Noted);
     impl Owner {
         #[distributed_lock(key = "k", crate = crate::mock_runtime)]
@@ -126,7 +126,7 @@ fn self_by_value_is_dropped_before_the_lock() {
 }
 
 #[test]
-fn a_temporary_of_the_last_expression_is_dropped_before_the_lock() {
+fn tail_expression_temporary_drops_before_release() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked() -> Result<usize, Refused> {
         Ok(Noted("temporary").0.len())
@@ -135,7 +135,7 @@ fn a_temporary_of_the_last_expression_is_dropped_before_the_lock() {
 }
 
 #[test]
-fn methods_under_async_trait_drop_everything_before_the_lock() {
+fn async_trait_method_drops_everything_before_release() {
     #[async_trait::async_trait]
     trait Ship {
         async fn ship(&self, a: Noted, (b, _): (Noted, Noted), _: Noted, how: End) -> Result<(), Refused>;
@@ -161,7 +161,7 @@ fn methods_under_async_trait_drop_everything_before_the_lock() {
 }
 
 #[test]
-fn a_key_that_panics_leaves_no_lock_behind() {
+fn panicking_key_expression_acquires_no_lock() {
     #[distributed_lock(key = panics(), crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         note("body");
@@ -174,7 +174,7 @@ fn a_key_that_panics_leaves_no_lock_behind() {
 }
 
 #[test]
-fn a_future_that_is_never_polled_does_nothing() {
+fn unpolled_future_only_drops_its_arguments() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         note("body");

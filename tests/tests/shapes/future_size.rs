@@ -5,15 +5,15 @@ use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LostReason, distributed_lock};
 use std::mem::size_of_val;
 
-type Answer = Result<u64, LockError>;
+type LockResult = Result<u64, LockError>;
 
-async fn plain_argument<const N: usize>(id: u64, bytes: [u8; N]) -> Answer {
+async fn plain_argument<const N: usize>(id: u64, bytes: [u8; N]) -> LockResult {
     tokio::task::yield_now().await;
     Ok(id + u64::from(bytes[0]))
 }
 
 #[distributed_lock(key = "size:<id>")]
-async fn locked_argument<const N: usize>(id: u64, bytes: [u8; N]) -> Answer {
+async fn locked_argument<const N: usize>(id: u64, bytes: [u8; N]) -> LockResult {
     tokio::task::yield_now().await;
     Ok(id + u64::from(bytes[0]))
 }
@@ -21,7 +21,7 @@ async fn locked_argument<const N: usize>(id: u64, bytes: [u8; N]) -> Answer {
 #[distributed_lock(
     key = "size:<id>", ttl = "10s", on_conflict = "retry", compensate = undo(id, &reason), reentrant, max_hold = "1m"
 )]
-async fn locked_with_options<const N: usize>(id: u64, bytes: [u8; N]) -> Answer {
+async fn locked_with_options<const N: usize>(id: u64, bytes: [u8; N]) -> LockResult {
     tokio::task::yield_now().await;
     Ok(id + u64::from(bytes[0]))
 }
@@ -40,41 +40,41 @@ async fn locked_queued(id: u64, bytes: Vec<u8>, block: Block) -> Result<Outcome<
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Block([u64; 32]);
 
-async fn undo(id: u64, _reason: &LostReason) -> Answer {
+async fn undo(id: u64, _reason: &LostReason) -> LockResult {
     Ok(id)
 }
 
-async fn plain_local<const N: usize>(id: u64) -> Answer {
+async fn plain_local<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     tokio::task::yield_now().await;
     Ok(id + u64::from(bytes[0]))
 }
 
 #[distributed_lock(key = "size:one:<id>")]
-async fn locked_local<const N: usize>(id: u64) -> Answer {
+async fn locked_local<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     tokio::task::yield_now().await;
     Ok(id + u64::from(bytes[0]))
 }
 
-async fn plain_two<const N: usize>(id: u64) -> Answer {
+async fn plain_two<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     Ok(plain_local::<N>(id).await? + u64::from(bytes[0]))
 }
 
 #[distributed_lock(key = "size:two:<id>")]
-async fn locked_two<const N: usize>(id: u64) -> Answer {
+async fn locked_two<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     Ok(locked_local::<N>(id).await? + u64::from(bytes[0]))
 }
 
-async fn plain_three<const N: usize>(id: u64) -> Answer {
+async fn plain_three<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     Ok(plain_two::<N>(id).await? + u64::from(bytes[0]))
 }
 
 #[distributed_lock(key = "size:three:<id>")]
-async fn locked_three<const N: usize>(id: u64) -> Answer {
+async fn locked_three<const N: usize>(id: u64) -> LockResult {
     let bytes = [1_u8; N];
     Ok(locked_two::<N>(id).await? + u64::from(bytes[0]))
 }

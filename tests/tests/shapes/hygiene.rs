@@ -4,7 +4,7 @@ use crate::{locked, run};
 use lock_runtime::{LockError, distributed_lock};
 
 #[test]
-fn a_function_made_by_macro_rules() {
+fn attribute_works_inside_macro_rules() {
     macro_rules! make {
         ($(#[$attr:meta])* $vis:vis $name:ident($($arg:ident: $ty:ty),*) -> $ret:ty $body:block) => {
             $(#[$attr])*
@@ -24,7 +24,7 @@ fn a_function_made_by_macro_rules() {
 }
 
 #[test]
-fn a_parameter_of_the_macros_beside_one_of_the_callers() {
+fn template_resolves_macro_parameter_not_callers_namesake() {
     macro_rules! make {
         ($name:ident, $arg:ident) => {
             #[distributed_lock(key = "hygiene:both:<id>")]
@@ -49,7 +49,7 @@ fn a_parameter_of_the_macros_beside_one_of_the_callers() {
 }
 
 #[test]
-fn options_from_metavariables() {
+fn options_may_come_from_metavariables() {
     macro_rules! make {
         ($name:ident, $key:literal, $ttl:expr, $wait:tt, $reentrant:literal, $compensate:expr) => {
             #[distributed_lock(
@@ -68,7 +68,7 @@ fn options_from_metavariables() {
 }
 
 #[test]
-fn a_key_expression_from_a_metavariable() {
+fn key_may_come_from_metavariable() {
     macro_rules! make {
         ($name:ident($id:ident), $key:expr) => {
             #[distributed_lock(key = $key)]
@@ -86,7 +86,7 @@ fn a_key_expression_from_a_metavariable() {
 }
 
 #[test]
-fn an_item_from_a_metavariable() {
+fn function_may_come_from_metavariable() {
     macro_rules! pass {
         ($item:item) => {
             #[distributed_lock(key = "hygiene:item")]
@@ -148,7 +148,7 @@ mod shadowed {
 }
 
 #[test]
-fn shadowed_names() {
+fn expansion_ignores_shadowed_prelude_names() {
     assert_eq!(run(shadowed::ship(3)).unwrap(), 3);
 }
 
@@ -162,7 +162,7 @@ mod lock_runtime_as_a_module {
 }
 
 #[test]
-fn a_module_with_the_name_of_the_crate() {
+fn expansion_ignores_module_named_like_crate() {
     assert_eq!(run(lock_runtime_as_a_module::ship()).unwrap(), 1);
 }
 
@@ -191,14 +191,14 @@ mod reexported {
 }
 
 #[test]
-fn a_reexported_crate() {
+fn crate_option_accepts_reexport() {
     reexported::locked_here!(ship);
     assert_eq!(run(reexported::ship()).unwrap(), 1);
     assert_eq!(run(ship()).unwrap(), 2);
 }
 
 #[test]
-fn two_locks_on_one_function() {
+fn function_may_have_two_lock_attributes() {
     #[distributed_lock(key = "hygiene:outer:<id>")]
     #[distributed_lock(key = "hygiene:inner:<id>", compensate = undo(id))]
     async fn ship(id: u8, _: String) -> Result<u8, LockError> {

@@ -37,7 +37,7 @@ impl From<&OrderId> for Key {
 }
 
 #[test]
-fn a_parameter_may_be_any_collection_and_the_body_can_still_use_it() {
+fn keys_accepts_any_collection_without_consuming_it() {
     assert_locks!(ids: Vec<String> = vec!["b".into(), "a".into()], keys = ids, "b a");
     assert_locks!(ids: &Vec<Key> = &vec![Key::from("a")], keys = ids, "a");
     assert_locks!(ids: &mut Vec<&str> = &mut vec!["a", "b"], keys = ids, "a b");
@@ -52,7 +52,7 @@ fn a_parameter_may_be_any_collection_and_the_body_can_still_use_it() {
 }
 
 #[test]
-fn the_list_may_be_any_expression() {
+fn keys_accepts_any_expression() {
     assert_locks!(ids: Vec<&str> = vec!["a", "b"], keys = &ids, "a b");
     assert_locks!(ids: Vec<&str> = vec!["a", "b"], keys = ids[1..], "b");
     assert_locks!(ids: &[&str] = &["a", "b"], keys = *ids, "a b");
@@ -65,7 +65,7 @@ fn the_list_may_be_any_expression() {
 }
 
 #[test]
-fn items_are_not_encoded() {
+fn keys_are_used_without_encoding() {
     assert_locks!(id: &str = "a b:<c>", keys = [id], "a b:<c>");
     assert_locks!(id: &str = "1:2", keys = [Key::from_segments(["a", id])], "a:1%3A2");
 }
@@ -113,21 +113,21 @@ fn fields_and_patterns_are_evaluated_for_each_call() {
 }
 
 #[test]
-fn permits_may_be_computed_from_a_constant_or_by_a_function() {
+fn permits_accepts_computed_value() {
     const CORES: u32 = 1;
-    #[distributed_lock(key = "room", permits = 2 * CORES)]
+    #[distributed_lock(key = "export", permits = 2 * CORES)]
     async fn doubled() -> Held {
         Ok(held())
     }
-    #[distributed_lock(key = "room", permits = setting.parse().unwrap_or(1))]
+    #[distributed_lock(key = "export", permits = setting.parse().unwrap_or(1))]
     async fn configured(setting: &str) -> Held {
         Ok(held())
     }
     run(async {
         let locks = LockManager::current().unwrap();
-        let _guard = locks.lock("room").permits(2).acquire().await.unwrap();
-        assert_eq!(doubled().await.unwrap(), "room");
-        assert_eq!(configured("2").await.unwrap(), "room");
+        let _guard = locks.lock("export").permits(2).acquire().await.unwrap();
+        assert_eq!(doubled().await.unwrap(), "export");
+        assert_eq!(configured("2").await.unwrap(), "export");
         assert!(configured("1").await.unwrap_err().is_conflict());
     });
 }

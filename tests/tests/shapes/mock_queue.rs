@@ -26,7 +26,7 @@ thread_local! {
 }
 
 /// The next call meets a taken lock.
-pub fn take_the_lock() {
+pub fn conflict_next_call() {
     TAKEN.set(true);
 }
 
@@ -188,7 +188,7 @@ impl JobRun {
         }))
     }
     /// And this state.
-    pub fn lend<T: Any + Send + Sync>(mut self, value: T) -> JobRun {
+    pub fn with_state<T: Any + Send + Sync>(mut self, value: T) -> JobRun {
         let inner = Arc::get_mut(&mut self.0).expect("nobody runs it yet");
         inner.states.insert(TypeId::of::<T>(), Box::new(value));
         self
@@ -197,7 +197,7 @@ impl JobRun {
     pub fn report(&self) -> String {
         self.0.report.lock().expect("nobody panicked").clone()
     }
-    fn tell(&self, report: String) {
+    fn set_report(&self, report: String) {
         *self.0.report.lock().expect("nobody panicked") = report;
     }
     pub fn arguments(&self) -> &Map<String, Value> {
@@ -207,10 +207,10 @@ impl JobRun {
         call.await
     }
     pub fn unreadable(&self, reason: String) {
-        self.tell(format!("unreadable: {reason}"));
+        self.set_report(format!("unreadable: {reason}"));
     }
     pub fn ended(&self, output: Result<(), String>) {
-        self.tell(format!("ended: {output:?}"));
+        self.set_report(format!("ended: {output:?}"));
     }
 }
 
@@ -255,7 +255,7 @@ impl<R> JobCall<R> {
         self.inner.manager(manager);
     }
     pub async fn enter(&mut self) -> Entered<R> {
-        self.inner.ask();
+        self.inner.request();
         if TAKEN.take() { Entered::Taken } else { Entered::Held }
     }
     pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> Ended<R> {

@@ -28,7 +28,7 @@ pub fn current() -> Option<()> {
 }
 
 /// The next body that pends is aborted as if its lease were lost.
-pub fn lose_the_next_lease() {
+pub fn lose_next_lease() {
     LOSE.set(true);
 }
 
@@ -215,9 +215,9 @@ pub mod __private {
             self.key = Some(key);
         }
         pub fn next_key(&mut self) {
-            self.ask();
+            self.request();
         }
-        pub fn ask(&mut self) {
+        pub fn request(&mut self) {
             KEYS.with_borrow_mut(|keys| keys.extend(self.key.take()));
         }
         pub fn text(&mut self, text: &str) {
@@ -233,7 +233,7 @@ pub mod __private {
             poll_fn(|cx| self.poll_run(body.as_mut(), cx)).await
         }
         fn poll_run(&mut self, body: Pin<&mut dyn Future<Output = R>>, cx: &mut Context<'_>) -> Poll<Ended<R>> {
-            self.ask();
+            self.request();
             self.locked = true;
             let _inside = Inside::enter();
             match body.poll(cx) {

@@ -27,7 +27,7 @@ async fn report(day: &str, ran: &Ran) -> Result<String, LockError> {
 }
 
 #[test]
-fn the_second_call_returns_the_first_result_and_does_not_run() {
+fn second_call_returns_cached_result_without_running() {
     let ran = Ran::default();
     assert_eq!(run(report("monday", &ran)).unwrap(), "report 1 of monday");
     assert_eq!(run(report("monday", &ran)).unwrap(), "report 1 of monday");
@@ -48,7 +48,7 @@ impl From<LockError> for JobError {
 }
 
 #[test]
-fn an_error_is_not_cached() {
+fn error_is_not_cached() {
     #[distributed_lock(key = "once:error", on_conflict = "retry", once = "1h")]
     async fn job(ran: &Ran) -> Result<u32, JobError> {
         match ran.add() {
@@ -70,7 +70,7 @@ struct Summary {
 }
 
 #[test]
-fn every_other_option_works_beside_it() {
+fn once_combines_with_other_options() {
     #[distributed_lock(
         key = "once:beside:<name>:<x>",
         ttl = "10s",
@@ -112,7 +112,7 @@ fn every_other_option_works_beside_it() {
 }
 
 #[test]
-fn after_a_lost_lease_the_compensation_runs_and_nothing_is_cached() {
+fn compensation_output_after_lost_lease_is_not_cached() {
     #[distributed_lock(key = "once:lost", renew = "30ms", once = "1h", compensate = undo(&reason))]
     async fn job(ran: &Ran) -> Result<String, LockError> {
         if ran.add() == 1 {
@@ -162,7 +162,7 @@ impl Jobs {
 }
 
 #[test]
-fn the_duration_may_be_an_expression() {
+fn once_accepts_duration_expression() {
     let jobs = Jobs::new(Duration::from_secs(60));
     run(async {
         jobs.run().await.unwrap();
@@ -181,7 +181,7 @@ fn the_duration_may_be_an_expression() {
 }
 
 #[test]
-fn under_async_trait_it_works_the_same() {
+fn once_works_under_async_trait() {
     #[async_trait::async_trait]
     trait Job {
         async fn nightly(&self, date: (u32, u32)) -> Result<u32, LockError>;
@@ -200,7 +200,7 @@ fn under_async_trait_it_works_the_same() {
 }
 
 #[test]
-fn the_future_can_be_sent_to_another_thread() {
+fn future_with_once_is_send() {
     fn sent<F: Future + Send>(_: F) {}
     sent(report("sunday", &Ran::default()));
     sent(Jobs::new(Duration::ZERO).run());

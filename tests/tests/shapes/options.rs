@@ -12,7 +12,7 @@ fn spec(future: impl Future<Output = Result<(), Refused>>) -> String {
     let specs = specs();
     assert_eq!(specs.len(), 1, "{specs:?}");
     let fields = specs[0].trim_start_matches("CallOptions { ").trim_end_matches(" }");
-    // `the_runtime_learns_the_template_and_the_path_of_the_function` looks at these names.
+    // `runtime_receives_key_template_and_function_path` looks at these names.
     let fields = fields.replace(r#"site: ("k", "shapes::options::locked"), "#, "");
     let set = fields
         .split(", ")
@@ -36,7 +36,7 @@ macro_rules! options {
 }
 
 #[test]
-fn the_runtime_learns_the_template_and_the_path_of_the_function() {
+fn runtime_receives_key_template_and_function_path() {
     #[distributed_lock(key = "order:<id>", crate = crate::mock_runtime)]
     async fn by_template(id: u64) -> Result<(), Refused> {
         Ok(())
@@ -71,7 +71,7 @@ fn the_runtime_learns_the_template_and_the_path_of_the_function() {
 }
 
 options! {
-    without_options_the_policy_is_fail: () => r#"policy: "fail""#;
+    default_policy_is_fail: () => r#"policy: "fail""#;
     on_conflict_fail: (on_conflict = "fail") => r#"policy: "fail""#;
     on_conflict_retry: (on_conflict = "retry") => r#"policy: "retry""#;
     on_conflict_skip: (on_conflict = "skip") => r#"policy: "skip""#;
@@ -92,12 +92,12 @@ options! {
     shared_true: (shared = true) => r#"policy: "fail", shared: true"#;
     shared_false: (shared = false) => r#"policy: "fail""#;
     permits: (permits = 4) => r#"policy: "fail", permits: Some(4)"#;
-    permits_of_a_constant: (permits = BRANCHES) => r#"policy: "fail", permits: Some(3)"#;
-    a_trailing_comma: (reentrant,) => r#"policy: "fail", reentrant: true"#;
+    permits_from_constant: (permits = BRANCHES) => r#"policy: "fail", permits: Some(3)"#;
+    trailing_comma: (reentrant,) => r#"policy: "fail", reentrant: true"#;
 }
 
 #[test]
-fn a_template_is_filled_with_parameters_their_fields_and_their_methods() {
+fn template_accepts_parameters_fields_and_methods() {
     struct Order {
         id: u64,
         lines: (u8, (u8, u8)),
@@ -119,7 +119,7 @@ fn a_template_is_filled_with_parameters_their_fields_and_their_methods() {
 }
 
 #[test]
-fn doubled_brackets_stand_for_themselves() {
+fn doubled_brackets_are_literal() {
     #[distributed_lock(key = "a<<b>>:<<<id>>>", crate = crate::mock_runtime)]
     async fn locked(id: u8) -> Result<u8, Refused> {
         Ok(id)
@@ -130,7 +130,7 @@ fn doubled_brackets_stand_for_themselves() {
 }
 
 #[test]
-fn any_other_expression_is_the_key() {
+fn key_expression_is_used_verbatim() {
     const NAME: &str = "constant";
     #[distributed_lock(key = NAME, crate = crate::mock_runtime)]
     async fn constant() -> Result<(), Refused> {
@@ -160,7 +160,7 @@ fn any_other_expression_is_the_key() {
 }
 
 #[test]
-fn the_manager_is_any_expression_over_the_parameters() {
+fn manager_accepts_expression_over_parameters() {
     struct Shop {
         locks: (u8, u8),
     }

@@ -15,48 +15,44 @@ struct State {
 
 #[distributed_lock(key = "attributes:<id>")]
 #[instrument(fields(order = id))]
-async fn a_name_in_a_pattern(Path(id): Path<u64>) -> Result<u64, LockError> {
+async fn pattern_binding(Path(id): Path<u64>) -> Result<u64, LockError> {
     Ok(id)
 }
 
 #[distributed_lock(key = "attributes:<id>")]
 #[instrument]
-async fn nothing_is_recorded_that_has_no_name(
-    _: Path<u8>,
-    (id, _): (u64, Path<u8>),
-    State { .. }: State,
-) -> Result<u64, LockError> {
+async fn unnamed_parameters(_: Path<u8>, (id, _): (u64, Path<u8>), State { .. }: State) -> Result<u64, LockError> {
     Ok(id)
 }
 
 #[distributed_lock(key = "attributes:<name>")]
 #[instrument(skip(name), fields(length = name.len()))]
-async fn a_name_beside_a_rest(Path(State { name, .. }): Path<State>) -> Result<usize, LockError> {
+async fn rest_pattern(Path(State { name, .. }): Path<State>) -> Result<usize, LockError> {
     Ok(name.len())
 }
 
 #[distributed_lock(key = "attributes")]
 #[tokio::main(flavor = "current_thread")]
-async fn another_signature() -> Result<u8, LockError> {
+async fn made_synchronous() -> Result<u8, LockError> {
     Ok(1)
 }
 
 #[test]
-fn names_in_patterns_are_there_for_other_attributes() {
+fn other_attributes_see_pattern_bindings() {
     let state = || State {
         name: "abc".into(),
         _pool: Path(0),
     };
-    assert_eq!(run(a_name_in_a_pattern(Path(1))).unwrap(), 1);
-    let call = nothing_is_recorded_that_has_no_name(Path(0), (2, Path(0)), state());
+    assert_eq!(run(pattern_binding(Path(1))).unwrap(), 1);
+    let call = unnamed_parameters(Path(0), (2, Path(0)), state());
     assert_eq!(run(call).unwrap(), 2);
-    assert_eq!(run(a_name_beside_a_rest(Path(state()))).unwrap(), 3);
+    assert_eq!(run(rest_pattern(Path(state()))).unwrap(), 3);
     // The manager is installed by now.
-    assert_eq!(another_signature().unwrap(), 1);
+    assert_eq!(made_synchronous().unwrap(), 1);
 }
 
 #[test]
-fn parameters_are_dropped_before_the_lock_also_under_another_attribute() {
+fn parameters_drop_before_release_under_instrument() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[instrument(skip_all)]
     async fn locked(a: Noted, _: Noted, (b, _): (Noted, Noted), Path(c): Path<Noted>) -> Result<(), Refused> {

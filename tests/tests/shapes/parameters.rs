@@ -3,10 +3,10 @@
 use crate::run;
 use lock_runtime::{LockError, distributed_lock};
 
-type Answer<T> = Result<T, LockError>;
+type LockResult<T> = Result<T, LockError>;
 
 #[test]
-fn patterns_of_every_kind() {
+fn every_kind_of_pattern_binds() {
     struct Point {
         x: u8,
         y: u8,
@@ -25,7 +25,7 @@ fn patterns_of_every_kind() {
         (): (),
         [a, (b, c)]: [(u8, u8); 2],
         (Ok(either) | Err(either)): Result<u8, u8>,
-    ) -> Answer<Vec<u8>> {
+    ) -> LockResult<Vec<u8>> {
         Ok(vec![
             x,
             renamed,
@@ -58,7 +58,7 @@ fn patterns_of_every_kind() {
 }
 
 #[test]
-fn names_like_those_of_the_expansion() {
+fn parameters_may_share_names_with_generated_variables() {
     #[distributed_lock(key = "parameters:collide:<__call>", compensate = undo(__kept, __reason, __output))]
     async fn ship(
         __call: u8,
@@ -67,18 +67,18 @@ fn names_like_those_of_the_expansion() {
         __output: u8,
         __ended: u8,
         (__arg5, _): (u8, u8),
-    ) -> Answer<u8> {
+    ) -> LockResult<u8> {
         let __ret = __call + __kept;
         Ok(__ret + __reason + __output + __ended + __arg5)
     }
-    async fn undo(_: u8, _: u8, _: u8) -> Answer<u8> {
+    async fn undo(_: u8, _: u8, _: u8) -> LockResult<u8> {
         Ok(0)
     }
     assert_eq!(run(ship(1, 2, 3, 4, 5, (6, 7))).unwrap(), 21);
 }
 
 #[test]
-fn configured_parameters() {
+fn parameters_may_have_cfg_attributes() {
     #[distributed_lock(key = "parameters:cfg:<id>")]
     async fn ship(
         id: u8,
@@ -89,23 +89,23 @@ fn configured_parameters() {
         #[cfg(any())] _: NoSuchType,
         #[allow(unused_variables)] unused: u8,
         #[cfg(not(doctest))] (c, _): (u8, u8),
-    ) -> Answer<u8> {
+    ) -> LockResult<u8> {
         Ok(id + only + c)
     }
     assert_eq!(run(ship(1, 2, 3, (4, 5))).unwrap(), 7);
 }
 
 #[test]
-fn configured_generic_parameters() {
+fn generic_parameters_may_have_cfg_attributes() {
     #[distributed_lock(key = "parameters:cfg-generic")]
-    async fn ship<#[cfg(any())] T, #[cfg(not(doctest))] U: Default>() -> Answer<U> {
+    async fn ship<#[cfg(any())] T, #[cfg(not(doctest))] U: Default>() -> LockResult<U> {
         Ok(U::default())
     }
     assert_eq!(run(ship::<u8>()).unwrap(), 0);
 }
 
 #[test]
-fn raw_identifiers() {
+fn raw_identifiers_work_in_templates_and_compensation() {
     struct Thing {
         r#type: u8,
     }
@@ -115,14 +115,14 @@ fn raw_identifiers() {
         }
     }
     #[distributed_lock(key = "parameters:raw:<type>/<r#type>:<thing.type>|<thing.r#type>#<thing.match()>")]
-    async fn r#async(r#type: u8, thing: Thing) -> Answer<u8> {
+    async fn r#async(r#type: u8, thing: Thing) -> LockResult<u8> {
         Ok(r#type + thing.r#type)
     }
     #[distributed_lock(key = "parameters:raw:<plain>", compensate = undo(r#type, r#plain))]
-    async fn compensated(r#type: String, r#plain: String) -> Answer<usize> {
+    async fn compensated(r#type: String, r#plain: String) -> LockResult<usize> {
         Ok(r#type.len() + plain.len())
     }
-    async fn undo(_: String, _: String) -> Answer<usize> {
+    async fn undo(_: String, _: String) -> LockResult<usize> {
         Ok(0)
     }
     assert_eq!(run(r#async(1, Thing { r#type: 2 })).unwrap(), 3);
@@ -130,10 +130,10 @@ fn raw_identifiers() {
 }
 
 #[test]
-fn a_guard_as_a_parameter() {
+fn parameter_may_be_mutex_guard() {
     #[distributed_lock(key = "parameters:guard")]
     #[allow(clippy::await_holding_lock)]
-    async fn ship(guard: std::sync::MutexGuard<'_, u8>) -> Answer<u8> {
+    async fn ship(guard: std::sync::MutexGuard<'_, u8>) -> LockResult<u8> {
         Ok(*guard)
     }
     assert_eq!(run(ship(std::sync::Mutex::new(1).lock().unwrap())).unwrap(), 1);

@@ -1,8 +1,8 @@
 //! What a function with `on_conflict = "queue"` stores, and how a worker calls it.
 
-use crate::mock_runtime::__private::queue::{JobRun, called, take_the_lock};
+use crate::mock_runtime::__private::queue::{JobRun, called, conflict_next_call};
 use crate::mock_runtime::__private::{keys, specs};
-use crate::mock_runtime::{self, Noted, Refused, current, events, lose_the_next_lease, note};
+use crate::mock_runtime::{self, Noted, Refused, current, events, lose_next_lease, note};
 use crate::{every_queue, run};
 
 use lock_runtime::{LockManager, distributed_lock};
@@ -42,7 +42,7 @@ fn three() -> u8 {
 }
 
 #[test]
-fn a_call_that_gets_the_lock_runs_its_body() {
+fn free_lock_runs_body() {
     run(ship(&Db("db"), 7, "x".to_owned(), Some(2), &(1, 2), 5)).unwrap();
     assert_eq!(events(), "db 7 x Some(2) 1 6 UNLOCK");
     assert_eq!(keys(), ["order:7"]);
@@ -51,14 +51,14 @@ fn a_call_that_gets_the_lock_runs_its_body() {
 }
 
 #[test]
-fn a_call_that_meets_a_taken_lock_stores_its_arguments_by_name() {
-    take_the_lock();
+fn held_lock_enqueues_arguments_by_name() {
+    conflict_next_call();
     run(ship(&Db("db"), 7, "x".to_owned(), Some(2), &(1, 2), 5)).unwrap();
     assert_eq!(events(), r#"{"copies":2,"id":7,"note":"x","type":5}"#);
 }
 
 #[test]
-fn a_worker_is_told_what_the_attribute_says() {
+fn function_registers_its_options_and_parameters() {
     drop(run(ship(&Db("db"), 7, String::new(), None, &(1, 2), 5)));
     let function = called();
     assert_eq!(function.path, "shapes::queue::ship");
@@ -70,10 +70,10 @@ fn a_worker_is_told_what_the_attribute_says() {
 }
 
 #[test]
-fn a_worker_calls_the_function_with_what_is_stored_and_with_its_states() {
+fn worker_passes_stored_arguments_and_state_values() {
     drop(run(ship(&Db("db"), 7, String::new(), None, &(1, 2), 5)));
     events();
-    let job_run = |arguments| JobRun::of(arguments).lend(Db("lent")).lend((8_u8, 9_u8));
+    let job_run = |arguments| JobRun::of(arguments).with_state(Db("lent")).with_state((8_u8, 9_u8));
     assert_eq!(
         report(job_run(
             r#"{"type": 4, "copies": 1, "note": "new", "id": 6, "more": 1}"#
@@ -87,19 +87,19 @@ fn a_worker_calls_the_function_with_what_is_stored_and_with_its_states() {
 }
 
 #[test]
-fn what_cannot_be_read_is_told_and_nothing_is_called() {
+fn unreadable_job_is_reported_without_running_body() {
     drop(run(ship(&Db("db"), 7, String::new(), None, &(1, 2), 5)));
     events();
-    let states = |arguments| JobRun::of(arguments).lend(Db("lent")).lend((8_u8, 9_u8));
+    let states = |arguments| JobRun::of(arguments).with_state(Db("lent")).with_state((8_u8, 9_u8));
     assert_eq!(report(states(r#"{"id": 6}"#)), "unreadable: no argument note");
     assert!(report(states(r#"{"id": "x", "note": ""}"#)).starts_with("unreadable: invalid type"));
-    let stateless = JobRun::of(r#"{"id": 6, "note": ""}"#).lend(Db("lent"));
+    let stateless = JobRun::of(r#"{"id": 6, "note": ""}"#).with_state(Db("lent"));
     assert_eq!(report(stateless), "unreadable: no state (u8, u8)");
     assert_eq!(events(), "");
 }
 
 #[test]
-fn a_parameter_may_have_the_functions_name() {
+fn parameter_may_share_name_with_function() {
     #[distributed_lock(key = "<again>", on_conflict = "queue", crate = crate::mock_runtime)]
     async fn again(again: u8) -> Result<(), Refused> {
         note(format!("{again}"));
@@ -111,7 +111,7 @@ fn a_parameter_may_have_the_functions_name() {
 }
 
 #[test]
-fn a_compensation_has_the_states_and_the_arguments() {
+fn compensation_gets_state_values_and_arguments() {
     #[distributed_lock(key = "k", on_conflict = "queue", compensate = undo(db, id, &reason), crate = crate::mock_runtime)]
     async fn pending(#[state] db: &Db, id: u8) -> Result<(), Refused> {
         let _db = db;
@@ -122,11 +122,11 @@ fn a_compensation_has_the_states_and_the_arguments() {
         note(format!("{} {id} {reason:?}", db.0));
         Err(Refused)
     }
-    lose_the_next_lease();
+    lose_next_lease();
     assert_eq!(run(pending(&Db("db"), 1)), Err(Refused));
     assert_eq!(events(), "1 UNLOCK db 1 Taken");
-    lose_the_next_lease();
-    let job_run = JobRun::of(r#"{"id": 2}"#).lend(Db("lent"));
+    lose_next_lease();
+    let job_run = JobRun::of(r#"{"id": 2}"#).with_state(Db("lent"));
     assert_eq!(report(job_run), "ended: Err(\"Refused\")");
     assert_eq!(events(), "2 UNLOCK lent 2 Taken");
 }
@@ -153,7 +153,7 @@ impl Clone for Dropped {
 }
 
 #[test]
-fn parameters_are_dropped_before_the_lock() {
+fn job_parameters_drop_before_release() {
     #[distributed_lock(key = "k", on_conflict = "queue", crate = crate::mock_runtime)]
     async fn unused(_first: Dropped, second: Dropped, fails: bool) -> Result<(), Refused> {
         let _local = Noted("local");
@@ -165,7 +165,7 @@ fn parameters_are_dropped_before_the_lock() {
         drop(run(unused(first, second, fails)));
         assert_eq!(events(), "local second first UNLOCK");
     }
-    take_the_lock();
+    conflict_next_call();
     let (first, second) = arguments();
     run(unused(first, second, false)).unwrap();
     assert_eq!(
@@ -175,7 +175,7 @@ fn parameters_are_dropped_before_the_lock() {
 }
 
 #[test]
-fn a_worker_finds_every_function_of_the_program_and_says_which_state_it_lacks() {
+fn worker_warns_about_each_function_with_missing_state() {
     let locks = LockManager::in_memory();
     let lacking = |worker: lock_runtime::jobs::Worker| {
         let traces = Traces::default();

@@ -57,7 +57,7 @@ impl Shop {
 }
 
 #[test]
-fn every_receiver() {
+fn every_kind_of_receiver_works() {
     run(async {
         let mut shop = Shop(1);
         assert_eq!(shop.shared().await.unwrap(), 1);
@@ -73,7 +73,7 @@ fn every_receiver() {
 }
 
 #[test]
-fn self_in_macros_paths_and_nested_items() {
+fn self_resolves_in_macros_paths_and_nested_items() {
     struct Local(u64);
     impl Local {
         #[distributed_lock(key = format!("receivers:{}", self.0))]
@@ -104,7 +104,7 @@ mod function {
 }
 
 #[test]
-fn trait_methods_and_default_methods() {
+fn trait_methods_and_default_methods_hold_lock() {
     trait Ship {
         async fn ship(&self, id: u64) -> Result<u64, LockError>;
         #[distributed_lock(key = "receivers:default:<id>")]
@@ -163,7 +163,7 @@ impl Boxed for Shop {
 }
 
 #[test]
-fn methods_under_async_trait() {
+fn async_trait_methods_hold_lock() {
     fn is_send<T: Send>(future: T) -> T {
         future
     }

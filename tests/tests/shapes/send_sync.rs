@@ -24,7 +24,7 @@ fn public_types_are_send_sync_and_unpin() {
 }
 
 #[test]
-fn every_future() {
+fn public_futures_are_send() {
     let manager = LockManager::in_memory();
     send_value(LockManager::connect("memory://"));
     send_value(LockManager::builder().url("memory://").connect());
@@ -39,7 +39,7 @@ fn every_future() {
 }
 
 #[test]
-fn the_future_of_an_annotated_function() {
+fn future_of_annotated_function_is_send() {
     #[distributed_lock(key = "send:<id>", on_conflict = "retry", compensate = undo(id))]
     async fn ship<T: Sync>(id: u64, text: &str, list: &[T]) -> Result<usize, LockError> {
         tokio::task::yield_now().await;
@@ -53,7 +53,7 @@ fn the_future_of_an_annotated_function() {
 
 /// A body that is not `Send` is no mistake: its future runs where it is.
 #[test]
-fn a_body_that_is_not_send() {
+fn body_need_not_be_send() {
     #[distributed_lock(key = "send:local")]
     async fn ship() -> Result<usize, LockError> {
         let local = std::rc::Rc::new(1);

@@ -18,7 +18,7 @@ async fn write(id: u32) -> Result<(), LockError> {
 }
 
 #[test]
-fn shared_calls_run_at_the_same_time_and_exclude_others() {
+fn shared_calls_overlap_and_exclude_writer() {
     run(async {
         let together = Barrier::new(4);
         let refused = async {

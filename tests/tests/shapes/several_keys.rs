@@ -15,7 +15,7 @@ async fn transfer(from: u32, to: u32) -> Result<Vec<String>, LockError> {
 }
 
 #[test]
-fn all_locks_are_held_while_the_body_runs_and_none_afterwards() {
+fn body_holds_all_listed_locks_or_none() {
     assert_eq!(run(transfer(2, 1)).unwrap(), ["account:2", "account:1"]);
     assert_eq!(run(transfer(1, 2)).unwrap(), ["account:1", "account:2"]);
     assert_eq!(run(transfer(1, 1)).unwrap(), ["account:1"]);
@@ -59,7 +59,7 @@ fn order_key(article: &Key) -> Key {
 }
 
 #[test]
-fn a_list_may_have_templates_and_expressions() {
+fn list_may_mix_templates_and_expressions() {
     let bank = Bank {
         name: "north",
         locks: LockManager::in_memory(),
@@ -75,7 +75,7 @@ fn a_list_may_have_templates_and_expressions() {
 }
 
 #[test]
-fn a_list_with_one_key_is_that_key() {
+fn list_of_one_key_locks_that_key() {
     #[distributed_lock(key = ["account:<id>",], reentrant)]
     async fn open(id: u32) -> Result<Vec<String>, LockError> {
         Ok(held())
@@ -84,7 +84,7 @@ fn a_list_with_one_key_is_that_key() {
 }
 
 #[test]
-fn a_macro_may_write_the_elements() {
+fn list_elements_may_come_from_metavariables() {
     macro_rules! locked {
         ($name:ident, $($key:expr),*) => {
             #[distributed_lock(key = [$($key),*])]
@@ -98,7 +98,7 @@ fn a_macro_may_write_the_elements() {
 }
 
 #[test]
-fn under_async_trait_a_list_works_the_same() {
+fn list_works_under_async_trait() {
     #[async_trait::async_trait]
     trait Transfer {
         async fn transfer(&self, pair: (u32, u32)) -> Result<Vec<String>, LockError>;

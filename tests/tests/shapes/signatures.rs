@@ -5,10 +5,10 @@ use lock_runtime::{LockError, distributed_lock};
 use std::fmt::{Debug, Display};
 use std::marker::PhantomData;
 
-type Answer<T> = Result<T, LockError>;
+type LockResult<T> = Result<T, LockError>;
 
 #[test]
-fn generic_functions() {
+fn function_may_be_generic() {
     #[distributed_lock(key = "signatures:generic:<id>")]
     async fn ship<T: Display, U>(id: T, list: Vec<U>) -> Result<usize, LockError>
     where
@@ -22,18 +22,18 @@ fn generic_functions() {
 }
 
 #[test]
-fn elided_named_and_anonymous_lifetimes() {
+fn lifetimes_may_be_elided_named_or_anonymous() {
     struct Borrowed<'a>(&'a str);
     #[distributed_lock(key = "signatures:elided:<text>")]
-    async fn elided(text: &str) -> Answer<&str> {
+    async fn elided(text: &str) -> LockResult<&str> {
         Ok(text)
     }
     #[distributed_lock(key = "signatures:named")]
-    async fn named<'a, 'b: 'a>(one: &'a str, _other: &'b str) -> Answer<&'a str> {
+    async fn named<'a, 'b: 'a>(one: &'a str, _other: &'b str) -> LockResult<&'a str> {
         Ok(one)
     }
     #[distributed_lock(key = "signatures:anonymous:<text.0>")]
-    async fn anonymous(text: Borrowed<'_>) -> Answer<Borrowed<'_>> {
+    async fn anonymous(text: Borrowed<'_>) -> LockResult<Borrowed<'_>> {
         Ok(text)
     }
     let text = String::from("text");
@@ -43,9 +43,9 @@ fn elided_named_and_anonymous_lifetimes() {
 }
 
 #[test]
-fn an_alias_of_result() {
+fn return_type_may_be_result_alias() {
     #[distributed_lock(key = "signatures:alias")]
-    async fn ship() -> Answer<()> {
+    async fn ship() -> LockResult<()> {
         Ok(())
     }
     mod io {
@@ -60,7 +60,7 @@ fn an_alias_of_result() {
 }
 
 #[test]
-fn a_function_that_can_only_fail() {
+fn success_type_may_be_infallible() {
     #[distributed_lock(key = "signatures:infallible")]
     async fn ship() -> Result<std::convert::Infallible, Failure> {
         Err(Failure)?
@@ -76,25 +76,25 @@ fn a_function_that_can_only_fail() {
 }
 
 #[test]
-fn extern_and_visibility() {
+fn abi_and_visibility_are_preserved() {
     mod inner {
-        use super::Answer;
+        use super::LockResult;
         use lock_runtime::distributed_lock;
         pub(super) mod deep {
-            use super::Answer;
+            use super::LockResult;
             use lock_runtime::distributed_lock;
             #[distributed_lock(key = "signatures:in-path")]
-            pub(in crate::signatures) async fn in_path() -> Answer<u8> {
+            pub(in crate::signatures) async fn in_path() -> LockResult<u8> {
                 Ok(1)
             }
         }
         #[distributed_lock(key = "signatures:crate")]
-        pub(crate) async fn in_crate() -> Answer<u8> {
+        pub(crate) async fn in_crate() -> LockResult<u8> {
             Ok(2)
         }
         #[distributed_lock(key = "signatures:extern")]
         #[allow(improper_ctypes_definitions)] // a future has no C equivalent
-        pub(super) async extern "C" fn external() -> Answer<u8> {
+        pub(super) async extern "C" fn external() -> LockResult<u8> {
             Ok(3)
         }
     }
@@ -106,10 +106,10 @@ fn extern_and_visibility() {
 }
 
 #[test]
-fn inner_attributes_and_documentation_in_the_body() {
+fn body_may_have_inner_attributes_and_docs() {
     #[distributed_lock(key = "signatures:inner")]
     #[deny(unused_variables)]
-    async fn ship(n: u8) -> Answer<u8> {
+    async fn ship(n: u8) -> LockResult<u8> {
         #![allow(unused_variables)]
         //! Documentation from the inside.
         let unused = 1;
@@ -119,16 +119,16 @@ fn inner_attributes_and_documentation_in_the_body() {
 }
 
 #[test]
-fn attributes_of_the_function_still_work() {
+fn outer_attributes_are_preserved() {
     #[distributed_lock(key = "signatures:deprecated")]
     #[deprecated = "for the test"]
     #[inline]
-    async fn old() -> Answer<u8> {
+    async fn old() -> LockResult<u8> {
         Ok(1)
     }
     #[distributed_lock(key = "signatures:dead")]
     #[expect(dead_code)]
-    async fn dead() -> Answer<u8> {
+    async fn dead() -> LockResult<u8> {
         Ok(1)
     }
     #[expect(deprecated)]
@@ -137,11 +137,11 @@ fn attributes_of_the_function_still_work() {
 }
 
 #[test]
-fn a_generic_type_of_the_impl_in_the_return_type() {
+fn return_type_may_use_generics_of_impl() {
     struct Store<T>(PhantomData<T>);
     impl<T: Default> Store<T> {
         #[distributed_lock(key = "signatures:impl-generic")]
-        async fn make(&self) -> Answer<(T, &Self)> {
+        async fn make(&self) -> LockResult<(T, &Self)> {
             Ok((T::default(), self))
         }
     }

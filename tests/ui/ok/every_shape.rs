@@ -22,10 +22,10 @@ use std::fmt::{Debug, Display};
 use std::pin::Pin;
 use std::sync::Arc;
 
-type Answer<T> = Result<T, LockError>;
+type LockResult<T> = Result<T, LockError>;
 
 #[distributed_lock(key = "shape:<id>")]
-async fn generic<T: Display, U, const N: usize>(id: T, list: [U; N]) -> Answer<[U; N]>
+async fn generic<T: Display, U, const N: usize>(id: T, list: [U; N]) -> LockResult<[U; N]>
 where
     U: Debug,
 {
@@ -33,19 +33,19 @@ where
 }
 
 #[distributed_lock(key = "shape:<text>")]
-async fn elided(text: &str) -> Answer<&str> {
+async fn elided(text: &str) -> LockResult<&str> {
     Ok(text)
 }
 
 #[distributed_lock(key = "shape")]
-async fn opaque(list: &[impl Debug + Sync], each: impl Fn() + Send) -> Answer<impl Debug> {
+async fn opaque(list: &[impl Debug + Sync], each: impl Fn() + Send) -> LockResult<impl Debug> {
     each();
     Ok(1)
 }
 
 #[distributed_lock(key = "shape")]
 #[allow(improper_ctypes_definitions)]
-async extern "C" fn external() -> Answer<u8> {
+async extern "C" fn external() -> LockResult<u8> {
     Ok(1)
 }
 
@@ -54,7 +54,7 @@ async extern "C" fn external() -> Answer<u8> {
 #[must_use = "it ships"]
 #[inline]
 #[doc(hidden)]
-async fn with_attributes() -> Answer<u8> {
+async fn with_attributes() -> LockResult<u8> {
     #![allow(unused_mut)]
     //! Documented inside.
     let mut n = 1;
@@ -62,14 +62,14 @@ async fn with_attributes() -> Answer<u8> {
 }
 
 #[distributed_lock(key = "shape")]
-async fn diverging() -> Answer<u8> {
+async fn diverging() -> LockResult<u8> {
     loop {
         std::future::pending::<()>().await;
     }
 }
 
 #[distributed_lock(key = "shape")]
-async fn unfinished() -> Answer<u8> {
+async fn unfinished() -> LockResult<u8> {
     todo!()
 }
 
@@ -85,7 +85,7 @@ async fn patterns(
     r#type: u8,
     #[cfg(any())] missing: NoSuchType,
     #[cfg(all())] there: u8,
-) -> Answer<u8> {
+) -> LockResult<u8> {
     n += 1;
     Ok(n + a + x + first + last + c + r#type + there)
 }
@@ -97,49 +97,49 @@ struct Wrap {
 
 impl Wrap {
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn shared(&self) -> Answer<&Self> {
+    async fn shared(&self) -> LockResult<&Self> {
         Ok(self)
     }
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn exclusive(&mut self) -> Answer<&mut u8> {
+    async fn exclusive(&mut self) -> LockResult<&mut u8> {
         self.x += 1;
         Ok(&mut self.x)
     }
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn owned(mut self) -> Answer<Self> {
+    async fn owned(mut self) -> LockResult<Self> {
         self.x += 1;
         Ok(self)
     }
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn counted(self: Arc<Self>) -> Answer<u8> {
+    async fn counted(self: Arc<Self>) -> LockResult<u8> {
         Ok(self.x)
     }
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn pinned(self: Pin<&mut Self>) -> Answer<u8> {
+    async fn pinned(self: Pin<&mut Self>) -> LockResult<u8> {
         Ok(self.x)
     }
 }
 
 trait Ship {
-    async fn ship(&self) -> Answer<u8>;
+    async fn ship(&self) -> LockResult<u8>;
     #[distributed_lock(key = "shape:default")]
-    async fn twice(&self) -> Answer<u8> {
+    async fn twice(&self) -> LockResult<u8> {
         Ok(self.ship().await? * 2)
     }
 }
 
 impl Ship for Wrap {
     #[distributed_lock(key = "shape:<self.x>")]
-    async fn ship(&self) -> Answer<u8> {
+    async fn ship(&self) -> LockResult<u8> {
         Ok(self.y)
     }
 }
 
 #[async_trait::async_trait]
 trait Boxed {
-    async fn ship(&self, id: u64, pair: (u8, u8)) -> Answer<u8>;
+    async fn ship(&self, id: u64, pair: (u8, u8)) -> LockResult<u8>;
     #[distributed_lock(key = "shape:boxed")]
-    async fn twice(&self) -> Answer<u8>
+    async fn twice(&self) -> LockResult<u8>
     where
         Self: Sync,
     {
@@ -150,7 +150,7 @@ trait Boxed {
 #[async_trait::async_trait]
 impl Boxed for Wrap {
     #[distributed_lock(key = "shape:<id>:<a>:<self.x>")]
-    async fn ship(&self, id: u64, (a, _): (u8, u8)) -> Answer<u8> {
+    async fn ship(&self, id: u64, (a, _): (u8, u8)) -> LockResult<u8> {
         Ok(self.y + a)
     }
 }
@@ -162,16 +162,16 @@ macro_rules! made {
     };
 }
 
-made!(pub(crate) made(id: u64) -> Answer<u64> { Ok(id) });
+made!(pub(crate) made(id: u64) -> LockResult<u64> { Ok(id) });
 
 #[distributed_lock(key = "shape:outer")]
 #[distributed_lock(key = "shape:inner")]
-async fn twice() -> Answer<()> {
+async fn twice() -> LockResult<()> {
     Ok(())
 }
 
 #[distributed_lock(key = "shape:<n>")]
-async fn recursive(n: u8) -> Answer<u8> {
+async fn recursive(n: u8) -> LockResult<u8> {
     if n == 0 {
         Ok(0)
     } else {
