@@ -76,7 +76,7 @@ async fn cancel_misses_finished_job_and_is_idempotent() {
 
         let _held = hold(fixture.another_manager(), 8).await;
         let ticket = shop.enqueue(8, "job", Action::Succeed).await;
-        // As after a lost reply: it will not run, whichever of the two did it.
+        // A caller may repeat the request after a lost reply.
         for _ in 0..2 {
             assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
         }
@@ -128,7 +128,7 @@ async fn retry_wakes_worker_if_lock_is_free() {
     .await;
 }
 
-/// So many dead letters, on keys of their own.
+/// Creates `count` dead letters, each with its own key.
 async fn dead_letters(fixture: &Fixture, shop: &Shop, count: u64) -> Vec<Ticket> {
     let worker = shop.work(fixture.manager());
     let mut tickets = Vec::new();
@@ -174,7 +174,8 @@ async fn purge_deletes_only_dead_letters_older_than_given_age() {
         let last = queue.list(JobState::Dead, 0, 1).await.unwrap()[0].died_at().unwrap();
         tokio::time::sleep(ms(1_500)).await;
         let fresh = dead_letters(&fixture, &shop, 1).await.remove(0);
-        // The servers' clock is this machine's: a moment between the one and the others.
+        // The cutoff lies between the old dead letters and the fresh one. The servers use this
+        // machine's clock.
         let between = last + ms(750);
         assert_eq!(queue.purge(between.elapsed().unwrap()).await.unwrap(), 3);
         for ticket in old {

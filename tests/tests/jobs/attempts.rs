@@ -22,8 +22,7 @@ use crate::support::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The moments (since now, in virtual time) at which the call was seen to have been tried once
-/// more, until it is dead.
+/// Polls a job until it is dead. Returns the virtual time of each attempt, and the dead letter.
 async fn attempt_times(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
     let (started, mut moments) = (Instant::now(), Vec::new());
     loop {
@@ -34,12 +33,12 @@ async fn attempt_times(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, J
         if job.cause().is_some() {
             return (moments, job);
         }
-        assert!(started.elapsed() < 100 * HOUR, "tried at {moments:?}, and then no more");
+        assert!(started.elapsed() < 100 * HOUR, "no attempt after {moments:?}");
         tokio::time::sleep(ms(20)).await;
     }
 }
 
-/// A lock that is taken for longer than any test lives, in virtual time too.
+/// Holds the lock of order 7 for longer than a test runs in virtual time.
 async fn hold_for_days(locks: &LockManager) -> LockGuard {
     let lock = locks.lock("order:7").ttl(1000 * HOUR).never_renew();
     lock.acquire().await.unwrap()
@@ -116,7 +115,7 @@ async fn job_is_retried_after_conflict_on_nested_lock() {
         let stock = hold_key(fixture.another_manager(), "stock").await;
         let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_from_stock(&shop, 7)).await;
         let worker = shop.work(locks);
-        eventually("it was tried in vain", TIMEOUT, async || {
+        eventually("an attempt has failed", TIMEOUT, async || {
             let job = get_job(locks, ticket).await;
             job.last_error().is_some_and(|error| error.contains("stock"))
         })
@@ -134,8 +133,7 @@ async fn retry_backoff_is_capped() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let guard = hold_for_days(&locks).await;
-    // Twenty attempts from a second on: if each pause were twice the one before, it would be a
-    // week.
+    // The job has twenty attempts and starts at one second. Uncapped doubling would take a week.
     fail_by_default(&shop, 7).await.unwrap();
     guard.release().await.unwrap();
     let worker = shop.work(&locks);
@@ -170,7 +168,7 @@ async fn retry_backoff_has_jitter() {
     }
     ends.sort();
     ends.dedup();
-    assert!(ends.len() > 4, "the calls march in step: {ends:?}");
+    assert!(ends.len() > 4, "the jobs have the same backoff: {ends:?}");
     worker.stop().await;
 }
 
@@ -185,7 +183,7 @@ async fn held_lock_uses_no_attempt() {
             let job = get_job(locks, ticket).await;
             job.last_error().is_some_and(|error| error.contains("order:7")) && job.attempts_made() == 0
         };
-        eventually("it has met the holder", TIMEOUT, is_postponed).await;
+        eventually("the job is postponed", TIMEOUT, is_postponed).await;
         guard.release().await.unwrap();
         assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
         worker.stop().await;
@@ -204,7 +202,7 @@ async fn worker_disconnected_before_body_uses_no_attempt() {
         let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
         let cut_off = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(ms(500)));
         let is_leased = async || get_job(locks, ticket).await.state() == JobState::Running;
-        eventually("it has the lease when it is cut off", TIMEOUT, async || {
+        eventually("the worker is disconnected while it has the job", TIMEOUT, async || {
             fixture.proxies()[0].freeze();
             tokio::time::sleep(ms(50)).await;
             is_leased().await || {
@@ -226,7 +224,7 @@ async fn worker_disconnected_before_body_uses_no_attempt() {
     }
 }
 
-/// Its renewal does not fit into a ttl of a second.
+/// Its `renew` option is invalid for a worker whose default ttl is one second.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", attempts = 1, renew = "2s", manager = shop)]
 async fn ship_slowly(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "slowly", &Action::Succeed).await.map(Outcome::Done)

@@ -4,7 +4,7 @@ use lock_runtime::jobs::Ticket;
 use lock_tests::RedisServer;
 use lock_tests::process::{self, Piped};
 
-/// How soon the calls of a killed child come back: the least that there is.
+/// The minimum job ttl in milliseconds, so that the jobs of a killed child return soon.
 const LEASE: &str = "500";
 
 /// The process of `src/bin/test-child/queue.rs`.
@@ -17,8 +17,8 @@ impl Child {
         Child(Piped::spawn(command))
     }
 
-    /// Stores calls for one order, whose lock must be taken, by that way; the bodies of calls that
-    /// run write down what they do on `record`.
+    /// Enqueues jobs at `url` for one order, whose lock must be held. Bodies log their start and
+    /// end on the server `record`.
     pub(crate) fn enqueue(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
         let (record, order) = (record.url(), order.to_string());
         let mut arguments = vec!["store", url, &record, namespace, &order];
@@ -31,7 +31,7 @@ impl Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])
     }
 
-    /// As [`Child::work`]; each body waits in its middle until [`Child::open_gate`].
+    /// Like [`Child::work`], but each body waits for [`Child::open_gate`].
     pub(crate) fn work_gated(url: &str, record: &RedisServer, namespace: &str) -> Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "waits"])
     }
@@ -60,19 +60,19 @@ impl Child {
         self.0.kill();
     }
 
-    /// Ends its standard input, and waits until it is gone.
+    /// Closes the child's standard input, and waits for a successful exit.
     pub(crate) fn finish(self) {
         let (status, _) = self.0.finish();
         assert!(status.success(), "{status}");
     }
 
-    /// Whether it has ended.
+    /// Whether the child has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.0.ended().is_some()
     }
 }
 
-/// Takes the lock of an order as a client that knows nothing of us.
+/// Acquires the lock of an order as a client of another library would.
 pub(crate) fn foreign_acquire(server: &RedisServer, namespace: &str, order: u64) {
     server.cli(&[
         "SET",
@@ -83,12 +83,12 @@ pub(crate) fn foreign_acquire(server: &RedisServer, namespace: &str, order: u64)
     ]);
 }
 
-/// Gives it back, in silence.
+/// Deletes the lock without notifying any worker.
 pub(crate) fn foreign_release(server: &RedisServer, namespace: &str, order: u64) {
     server.cli(&["DEL", &format!("{namespace}order:{order}")]);
 }
 
-/// Stores calls whose lock is free then.
+/// Enqueues jobs from a child process, and leaves their lock free.
 pub(crate) fn enqueue_in_child(server: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
     foreign_acquire(server, namespace, order);
     let mut child = Child::enqueue(&server.url(), server, namespace, order, names);
@@ -103,13 +103,13 @@ pub(crate) fn enqueue_in_child(server: &RedisServer, namespace: &str, order: u64
     tickets
 }
 
-/// What the bodies wrote down.
+/// The lines that the bodies have logged.
 pub(crate) fn record(server: &RedisServer, namespace: &str) -> Vec<String> {
     let lines = server.cli(&["LRANGE", &format!("record:{namespace}"), "0", "-1"]);
     lines.lines().map(str::to_owned).collect()
 }
 
-/// How often this line was written down.
+/// How often the bodies have logged `line`.
 pub(crate) fn times_recorded(server: &RedisServer, namespace: &str, line: &str) -> usize {
     record(server, namespace)
         .iter()
@@ -117,7 +117,7 @@ pub(crate) fn times_recorded(server: &RedisServer, namespace: &str, line: &str) 
         .count()
 }
 
-/// How many calls are stored: waiting, running or dead.
+/// The number of jobs on the server: waiting, running or dead.
 pub(crate) fn job_count(server: &RedisServer, namespace: &str) -> usize {
     let payloads = format!("{namespace}distributed-lock:{{queue:{namespace}}}:payloads");
     server.cli(&["HLEN", &payloads]).parse().unwrap()

@@ -76,7 +76,7 @@ async fn defaults_are_twenty_attempts_and_one_second_delay() {
         assert_eq!(shop.started(), [""; 0]);
         let queue = fixture.manager().queue();
         let mut jobs = queue.list(JobState::Delayed, 0, 10).await.unwrap();
-        // On a machine that was paused meanwhile, its second is over.
+        // On a slow machine, the job may already be due.
         jobs.append(&mut queue.list(JobState::Due, 0, 10).await.unwrap());
         assert_eq!(jobs.len(), 1, "{jobs:?}");
         assert_eq!(jobs[0].max_attempts(), 20);
@@ -96,7 +96,7 @@ async fn custom_return_type_carries_ticket() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
         let Receipt::Later(ticket) = ship_with_receipt(&shop, 7).await.unwrap() else {
-            panic!("it ran, though the lock is taken");
+            panic!("the call ran, although its lock is held");
         };
         let worker = shop.work(locks);
         guard.release().await.unwrap();
@@ -137,12 +137,12 @@ async fn jobs_run_for_keys_with_special_characters() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
         for name in ["a b", "{x}", "a*b?[c]", "new\nline", "100%", "\\\"'", "Größe", "}{"] {
-            // Another call with that name says what its key is.
+            // A direct call holds the lock, so the test need not know how the key is encoded.
             let outcome = ship_traced(&shop, name.to_owned(), Action::Gate);
             let mut outcome = Box::pin(outcome);
             poll_until(&mut outcome, shop.until_running(1)).await;
             let stored = ship_traced(&shop, name.to_owned(), Action::Succeed).await.unwrap();
-            let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} is not taken"));
+            let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} was not enqueued"));
             shop.open_gate(1);
             outcome.await.unwrap();
             until_done(locks, ticket).await;
@@ -162,7 +162,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     let ticket = shop.enqueue(7, "later", Action::Succeed).await;
     guard.release().await.unwrap();
     locks.shutdown(TIMEOUT).await;
-    // Nobody is left who has anything to do with it.
+    // No handle to the store remains.
     drop((shop, locks));
 
     let locks = LockManager::connect(URL).await.unwrap();
@@ -227,7 +227,7 @@ async fn cancelled_caller_enqueues_at_most_once() {
         assert_eq!(
             ended.len(),
             shop.started().len(),
-            "a call ran twice: {:?}",
+            "a job ran twice: {:?}",
             shop.started()
         );
         assert_exclusive(&shop);
@@ -242,7 +242,7 @@ async fn cancelled_caller_leaves_lock_free() {
         let shop = Shop::new(fixture.manager());
         for point in DropPoint::all().take(15) {
             drop(drop_at(point, ship(&shop, 7, "job".into(), Action::Sleep { ms: 5 })).await);
-            // It waits for less than the ttl.
+            // `hold` waits for less than the ttl, so it fails if the lock was leaked.
             hold(fixture.another_manager(), 7).await.release().await.unwrap();
         }
         assert_eq!(counts(fixture.manager()).await, [0; 4]);

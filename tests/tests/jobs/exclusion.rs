@@ -18,7 +18,7 @@ async fn job_never_runs_while_guard_holds_its_lock() {
         }
         let one = shop.work(locks);
         let two = shop.work(fixture.another_manager());
-        // The guard is in the race with the calls for each of them.
+        // In each round, the guard competes with the workers for the lock.
         for _ in 0..15 {
             tokio::time::sleep(ms(3)).await;
             shop.mark_held(7, false);
@@ -66,7 +66,7 @@ async fn jobs_and_direct_calls_for_one_key_never_overlap() {
                 until_done(fixture.manager(), ticket).await;
             }
         }
-        assert!(stored > 0, "no call met a taken lock, so this showed nothing");
+        assert!(stored > 0, "no call was enqueued, so the test proves nothing");
         let mut ended = shop.finished();
         ended.sort();
         ended.dedup();
@@ -83,7 +83,7 @@ async fn job_locks_through_worker_manager_not_state_manager() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
-        // The state leads to another namespace.
+        // The manager inside the state uses another namespace.
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let worker = fixture.another_manager().worker().state(shop.with_manager(&elsewhere));
         let worker = WorkerTask::start(worker);

@@ -34,8 +34,7 @@ functions! {
     ship_short_hold: "brief:<order>" (ttl = "1s", max_hold = "1s", delay = "100ms", attempts = 3);
 }
 
-/// What a worker is lent that knows [`bill`] and no other function: one of another version of the
-/// program, as it were.
+/// The state of [`bill`]. A worker with only this state stands for an older application version.
 #[derive(Clone)]
 pub(crate) struct Ledger(pub(crate) Shop);
 
@@ -54,26 +53,26 @@ pub(crate) async fn bill(#[state] ledger: &Ledger, order: u64) -> Result<Outcome
         .map(Outcome::Done)
 }
 
-/// The options that nobody set.
+/// Uses the default delay and attempts.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
 pub(crate) async fn ship_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
     shop.perform(order, "by default", &Action::Succeed).await.map(drop)
 }
 
-/// Fails as often as the default allows.
+/// Always fails, with the default delay and attempts.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
 pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
     let action = fail();
     shop.perform(order, "by default", &action).await.map(drop)
 }
 
-/// One attempt, which is due while the lock is still held.
+/// Has one attempt, and is due while the lock is still held.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
 pub(crate) async fn ship_one_early_attempt(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "once", &Action::Succeed).await.map(Outcome::Done)
 }
 
-/// Needs a second lock, which its caller does not wait for.
+/// Acquires a second lock, and fails if that lock is held.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "200ms", manager = shop)]
 pub(crate) async fn ship_from_stock(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     let stock = shop
@@ -87,7 +86,7 @@ pub(crate) async fn ship_from_stock(#[state] shop: &Shop, order: u64) -> Result<
     shipped.map(Outcome::Done)
 }
 
-/// A type that says in its own words that the call was stored.
+/// A custom return type that can represent an enqueued job.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Receipt {
     Shipped,
@@ -106,7 +105,7 @@ pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Resul
     Ok(Receipt::Shipped)
 }
 
-/// As [`ship_short_hold`]; what comes after a loss is what the arguments say.
+/// Always loses its lease. `accepted` decides whether the compensation succeeds.
 #[distributed_lock(
     key = "brief:<order>",
     ttl = "1s",
@@ -130,7 +129,7 @@ async fn compensate(accepted: bool, reason: &LostReason) -> Result<Outcome<u64>,
     if accepted {
         Ok(Outcome::Done(0))
     } else {
-        Err(ShopError::Refused(format!("no apology was accepted: {reason}")))
+        Err(ShopError::Refused(format!("the compensation failed: {reason}")))
     }
 }
 
@@ -140,7 +139,7 @@ pub(crate) struct Unserializable;
 
 impl Serialize for Unserializable {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-        Err(serde::ser::Error::custom("words fail"))
+        Err(serde::ser::Error::custom("cannot serialize"))
     }
 }
 
@@ -154,7 +153,7 @@ pub(crate) async fn ship_unserializable(
     shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
-/// What the version of now makes of what older ones stored.
+/// Has a default, an alias and former paths, so it can run the jobs of older versions.
 #[distributed_lock(
     key = "order:<order>",
     on_conflict = "queue",
@@ -173,21 +172,21 @@ pub(crate) async fn ship_parcels(
     shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
-/// Says in a trace that its body runs.
+/// Emits an event from its body.
 #[distributed_lock(key = "traced:<name>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
 pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, action: Action) -> Result<Outcome<u64>, ShopError> {
     tracing::info!(name, "the body runs");
     shop.perform(0, &name, &action).await.map(Outcome::Done)
 }
 
-/// An argument that may be NaN, which JSON does not have.
+/// Takes an argument that may be NaN, which JSON cannot represent.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_weight(#[state] shop: &Shop, order: u64, weight: f64) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{weight} kg");
     shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
-/// May be called by a body that holds its lock, if that says so too: see [`ship_around`].
+/// Reenters the lock that [`ship_around`] holds.
 #[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_inside(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "inside", &Action::Succeed).await.map(Outcome::Done)

@@ -26,7 +26,7 @@ async fn counts_report_jobs_by_state() {
         shop.enqueue(3, "waits", Action::Succeed).await;
         shop.enqueue(3, "waits too", Action::Succeed).await;
         let [due, delayed, running, dead] = counts(fixture.another_manager()).await;
-        // The second waits for the first, whether that counts as due or not.
+        // The second job of order 3 waits for the first, and may count as due or delayed.
         assert_eq!((due + delayed, running, dead), (2, 1, 1));
         assert!(delayed >= 1);
         shop.open_gate(1);
@@ -45,10 +45,7 @@ async fn due_job_is_listed_and_its_age_grows() {
             .await
             .unwrap();
         shop.enqueue(8, "in an hour", Action::Succeed).await;
-        eventually("its time has come", TIMEOUT, async || {
-            counts(locks).await == [1, 1, 0, 0]
-        })
-        .await;
+        eventually("the job is due", TIMEOUT, async || counts(locks).await == [1, 1, 0, 0]).await;
         let queue = locks.queue();
         let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
@@ -56,7 +53,7 @@ async fn due_job_is_listed_and_its_age_grows() {
         assert_eq!(page[0].state(), JobState::Due);
         let age = queue.counts().await.unwrap().oldest_due.unwrap();
         assert!(age < TIMEOUT, "{age:?}");
-        eventually("it gets older", TIMEOUT, async || {
+        eventually("the age of the job grows", TIMEOUT, async || {
             let oldest = queue.counts().await.unwrap().oldest_due;
             oldest.is_some_and(|oldest| oldest > age + ms(20))
         })
@@ -129,7 +126,8 @@ async fn no_operation_finds_unknown_ticket() {
     .await;
 }
 
-/// Waits for the end of a call from the moment it is stored, while `act` brings it about.
+/// Starts to wait for a job, checks that the wait is pending, and then runs `action` to end the
+/// job.
 async fn outcome_after(locks: &LockManager, ticket: Ticket, action: impl Future<Output = ()>) -> JobOutcome {
     let queue = locks.queue();
     let mut wait = Box::pin(queue.wait(ticket));
@@ -172,7 +170,7 @@ async fn wait_returns_promptly_when_job_finishes() {
             assert_eq!(end.await, JobOutcome::Done);
             waited += released.elapsed();
         }
-        // Looking now and then would take longer.
+        // Without notifications, a wait polls only every two seconds.
         assert!(waited < ROUNDS * ms(1_000), "{waited:?}");
         worker.stop().await;
     })

@@ -10,7 +10,7 @@ use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, each_backend, eventually,
 use crate::child::{Child, enqueue_in_child, job_count, record};
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, until_done};
 
-/// Shorter than each body here.
+/// A job ttl that every body in these tests outlasts.
 const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
@@ -58,7 +58,7 @@ async fn body_blocking_only_thread_keeps_job_lease_on_redis() {
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
-    // On a runtime of its own, of one thread.
+    // This worker gets its own single-threaded runtime.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -87,19 +87,21 @@ fn worker_paused_past_job_lease_repeats_no_finished_job() {
     assert_eq!(sleeper.line(), "begins job");
     sleeper.pause();
     let survivor = Child::work(&server.url(), &server, namespace);
-    eventually_blocking("another one did it", TIMEOUT, || job_count(&server, namespace) == 0);
+    eventually_blocking("the other worker has finished both jobs", TIMEOUT, || {
+        job_count(&server, namespace) == 0
+    });
     assert_eq!(
         record(&server, namespace),
         ["begins job", "begins job", "ends job", "begins next", "ends next"]
     );
     sleeper.resume();
     sleeper.open_gate();
-    // It finds its lease lost, and its call ended; it works on.
+    // The resumed worker has lost its lease, but must still run new jobs.
     survivor.finish();
     let third = enqueue_in_child(&server, namespace, 1, &["third"]);
     assert_eq!((tickets.len(), third.len()), (2, 1));
     sleeper.open_gate();
-    eventually_blocking("the sleeper works on", TIMEOUT, || {
+    eventually_blocking("the resumed worker runs a new job", TIMEOUT, || {
         sleeper.open_gate();
         job_count(&server, namespace) == 0
     });
@@ -121,11 +123,11 @@ async fn worker_disconnected_before_body_skips_job_finished_elsewhere() {
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&direct);
     let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
-    eventually("its time has come", TIMEOUT, async || counts(&direct).await[0] == 1).await;
-    // It claims the call, and asks for the lock; that does not arrive until it has lost its claim.
+    eventually("the job is due", TIMEOUT, async || counts(&direct).await[0] == 1).await;
+    // The worker leases the job, but its acquire request is delayed until that lease has expired.
     proxy.freeze_before_the(1, "lock:order:7");
     let late = WorkerTask::start(shop.worker(&cut_off).job_ttl(ms(500)));
-    eventually("it asks for the lock", TIMEOUT, async || proxy.is_frozen()).await;
+    eventually("the worker requests the lock", TIMEOUT, async || proxy.is_frozen()).await;
     let claimed = direct.queue().get(ticket).await.unwrap().unwrap();
     assert!(claimed.lease_expires_at().is_some(), "{claimed:?}");
     let other = shop.work(&direct);
@@ -137,7 +139,7 @@ async fn worker_disconnected_before_body_skips_job_finished_elsewhere() {
         let asked_again = proxy.requests_with("lock:order:7") > before;
         asked_again && direct.inspect("order:7").await.unwrap().is_none()
     };
-    eventually("it has given the lock back", TIMEOUT, released).await;
+    eventually("the worker has released the lock", TIMEOUT, released).await;
     late.stop().await;
     assert_eq!(shop.runs("job"), 1);
     assert_exclusive(&shop);

@@ -11,10 +11,10 @@ use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually_blocking};
 use crate::child::{Child, enqueue_in_child, foreign_acquire, foreign_release, job_count, record, times_recorded};
 use crate::support::BELOW_POLL_INTERVAL;
 
-/// How many lives are lived side by side.
+/// How many kill points are tested at the same time.
 const CONCURRENT_RUNS: usize = 6;
 
-/// How the call ended, as anybody can ask.
+/// Waits for the outcome of a job, with a new manager.
 fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -25,19 +25,19 @@ fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutc
         let locks = builder.connect().await.unwrap();
         let queue = locks.queue();
         let end = tokio::time::timeout(TIMEOUT, queue.wait(ticket)).await;
-        end.unwrap_or_else(|_| panic!("{namespace}: the call does not end"))
+        end.unwrap_or_else(|_| panic!("{namespace}: the job does not end"))
             .unwrap()
     })
 }
 
-/// The moments at which something is killed: so many requests, before each and after each.
+/// The kill points: before and after each of `requests` requests.
 fn kill_points(requests: usize) -> Vec<(usize, bool)> {
     (1..=requests)
         .flat_map(|number| [(number, false), (number, true)])
         .collect()
 }
 
-/// Does this for each moment, several at a time.
+/// Calls `each` for all items, several at a time.
 fn in_parallel<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
     for some in all.chunks(CONCURRENT_RUNS) {
         thread::scope(|scope| {
@@ -59,7 +59,7 @@ fn freeze_at(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
 #[test]
 fn worker_killed_at_any_request_loses_no_job() {
     let server = RedisServer::start();
-    // One that nobody disturbs, for the number of its requests.
+    // An undisturbed run counts the requests.
     let requests = {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
         let ticket = enqueue_in_child(&server, namespace, 1, &["job"])[0];
@@ -69,18 +69,16 @@ fn worker_killed_at_any_request_loses_no_job() {
         worker.finish();
         proxy.requests_with(namespace)
     };
-    assert!((3..40).contains(&requests), "{requests} requests in the life of a call");
+    assert!((3..40).contains(&requests), "{requests} requests for one job");
     in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("killed-{}-{}:", moment.0, moment.1);
         let ticket = enqueue_in_child(&server, &namespace, 1, &["job"])[0];
         let proxy = Proxy::to(&server);
         freeze_at(&proxy, &namespace, *moment);
         let mut victim = Child::work(&proxy.url(), &server, &namespace);
-        eventually_blocking(
-            "the victim is where it is to be killed, or has done it",
-            TIMEOUT,
-            || proxy.is_frozen() || job_count(&server, &namespace) == 0,
-        );
+        eventually_blocking("the worker reaches the kill point or finishes", TIMEOUT, || {
+            proxy.is_frozen() || job_count(&server, &namespace) == 0
+        });
         victim.kill();
         let survivor = Child::work(&server.url(), &server, &namespace);
         assert_eq!(
@@ -119,7 +117,7 @@ fn caller_killed_at_any_request_enqueues_at_most_once() {
         foreign_acquire(&server, &namespace, 1);
         freeze_at(&proxy, &namespace, *moment);
         let mut victim = Child::enqueue(&proxy.url(), &server, &namespace, 1, &["job"]);
-        eventually_blocking("the victim is where it is to be killed, or has ended", TIMEOUT, || {
+        eventually_blocking("the caller reaches the kill point or exits", TIMEOUT, || {
             proxy.is_frozen() || victim.has_ended()
         });
         victim.kill();
@@ -127,15 +125,13 @@ fn caller_killed_at_any_request_enqueues_at_most_once() {
         let jobs = job_count(&server, &namespace);
         assert!(jobs <= 1, "{namespace}: {jobs} jobs");
         let survivor = Child::work(&server.url(), &server, &namespace);
-        eventually_blocking("what is stored has run", TIMEOUT, || {
-            job_count(&server, &namespace) == 0
-        });
+        eventually_blocking("the queue is empty", TIMEOUT, || job_count(&server, &namespace) == 0);
         assert_eq!(times_recorded(&server, &namespace, "ends job"), jobs, "{namespace}");
         survivor.finish();
     });
 }
 
-/// A worker behind a proxy with a body that has begun, and waits.
+/// Starts a worker behind a proxy, and returns when its body waits at the gate.
 fn worker_in_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) {
     let ticket = enqueue_in_child(server, namespace, 1, &["job"])[0];
     let proxy = Proxy::to(server);
@@ -144,11 +140,11 @@ fn worker_in_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Chil
     (ticket, proxy, victim)
 }
 
-/// When the claim of the only call that runs is over, in the server's milliseconds.
+/// The expiry of the only running job's lease, in milliseconds of the server's clock.
 fn lease_expires_at(server: &RedisServer, namespace: &str) -> f64 {
     let running = format!("{namespace}distributed-lock:{{queue:{namespace}}}:running");
     let answer = server.cli(&["ZRANGE", &running, "0", "0", "WITHSCORES"]);
-    let score = answer.lines().next_back().expect("a call runs");
+    let score = answer.lines().next_back().expect("a job is running");
     score.trim().parse().expect("a score is a number")
 }
 
@@ -157,9 +153,9 @@ fn job_runs_again_after_worker_is_killed_in_body() {
     let server = RedisServer::start();
     let (ticket, _proxy, mut victim) = worker_in_body(&server, "body:");
     let survivor = Child::work(&server.url(), &server, "body:");
-    // While the first keeps its claim, for several leases, nobody else runs it.
+    // No other worker runs the job while the first one renews its lease.
     let first = lease_expires_at(&server, "body:");
-    eventually_blocking("the claim is kept again and again", TIMEOUT, || {
+    eventually_blocking("the job lease is renewed several times", TIMEOUT, || {
         lease_expires_at(&server, "body:") > first + 1_500.0
     });
     assert_eq!(record(&server, "body:"), ["begins job"]);
@@ -217,7 +213,7 @@ fn jobs_keep_order_when_workers_are_killed() {
             victim.open_gate();
             assert!(victim.line().starts_with("ends "));
         }
-        // The next one is about to begin, or has begun.
+        // The next job may or may not have started.
         victim.kill();
     }
     let survivor = Child::work(&server.url(), &server, "order:");
@@ -234,7 +230,7 @@ fn jobs_keep_order_when_workers_are_killed() {
     }
     assert!(
         started.len() <= NAMES.len() + 4,
-        "more ran twice than were killed: {started:?}"
+        "there are more reruns than kills: {started:?}"
     );
 }
 

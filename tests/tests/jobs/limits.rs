@@ -8,11 +8,11 @@ use crate::functions::{Unserializable, ship, ship_traced, ship_unserializable, s
 use crate::payload::PAYLOADS;
 use crate::support::{Action, Shop, ShopError, counts, fail, hold, key, ticket_of, until_dead, until_done};
 
-/// The lock's error in what an annotated function said.
+/// Extracts the `LockError` from the result of an annotated function.
 fn lock_error(result: Result<Outcome<u64>, ShopError>) -> LockError {
     match result {
         Err(ShopError::Lock(error)) => error,
-        other => panic!("no error of the lock: {other:?}"),
+        other => panic!("not a lock error: {other:?}"),
     }
 }
 
@@ -136,7 +136,7 @@ async fn error_names_unserializable_argument() {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
         let source = std::error::Error::source(&error).unwrap().to_string();
-        assert!(source.contains("words fail"), "{source}");
+        assert!(source.contains("cannot serialize"), "{source}");
         assert_uncategorized(&error);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);

@@ -13,10 +13,10 @@ use crate::support::{
     ticket_of, unknown_ticket, until_dead, until_ended, waiting,
 };
 
-/// How many lives are lived side by side.
+/// How many lost replies are tested at the same time.
 const CONCURRENT_RUNS: usize = 8;
 
-/// A way to a namespace that loses replies, and one that does not.
+/// Two managers on one namespace: one behind a proxy that can lose replies, and one direct.
 struct Clients {
     proxy: Proxy,
     proxied: LockManager,
@@ -37,8 +37,8 @@ impl Clients {
         }
     }
 
-    /// Everything that an operator does, once: from now on the server knows all scripts, and a
-    /// reply that is lost is one to something that was done.
+    /// Loads the scripts of all admin operations. Otherwise the lost reply could be a `NOSCRIPT`
+    /// error, for a request that had no effect.
     async fn warm_up(&self) {
         let (queue, unknown) = (self.direct.queue(), unknown_ticket());
         assert!(queue.get(unknown).await.unwrap().is_none());
@@ -49,8 +49,8 @@ impl Clients {
     }
 }
 
-/// A call is stored, waits, runs to this end; all of it by a way on which the reply to the request
-/// of this number is lost (if there are so many). Gives how many requests there were.
+/// Enqueues and runs one job, and loses the reply to request `number`, if there is one. Returns the
+/// number of requests.
 async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: bool) -> usize {
     let namespace = format!("job-{number}-{succeeds}:");
     let clients = Clients::to(server, &namespace).await;
@@ -71,7 +71,7 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
     );
     let ticket = ticket_of(outcome.map_err(|error| format!("{namespace}: {error}")));
     assert_eq!(waiting(&clients.direct).await, 1, "{namespace}");
-    // Its claims last for longer than this test waits: a lost reply must not cost one.
+    // The job ttl is longer than this test waits, so the worker must recover before it expires.
     let worker = shop.work(&clients.proxied);
     guard.release().await.unwrap();
     let end = until_ended(&clients.direct, ticket).await;
@@ -80,7 +80,7 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
     } else {
         assert!(matches!(end, JobOutcome::Dead { .. }), "{namespace}: {end:?}");
     }
-    // Nobody was killed. One that fails has three attempts.
+    // No worker was killed, so only a failing job runs again.
     assert_eq!(shop.runs("job"), if succeeds { 1 } else { 3 }, "{namespace}");
     worker.stop().await;
     assert_eq!(
@@ -94,10 +94,10 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
 
 async fn lose_each_reply(action: Action, succeeds: bool) {
     let server = RedisServer::start();
-    // The first life also loads the scripts, which the lives below find on the server.
+    // The first run loads the scripts, so only the second one has the usual number of requests.
     run_job(&server, 0, action.clone(), succeeds).await;
     let requests = run_job(&server, usize::MAX, action.clone(), succeeds).await;
-    assert!((4..50).contains(&requests), "{requests} requests in the life of a call");
+    assert!((4..50).contains(&requests), "{requests} requests for one job");
     let numbers: Vec<usize> = (1..=requests).collect();
     for some in numbers.chunks(CONCURRENT_RUNS) {
         let runs = some
@@ -133,7 +133,7 @@ async fn stopping_worker_returns_job_despite_lost_reply() {
     worker.stop().await;
 }
 
-/// The shop of a namespace with three dead letters, on the way that loses replies.
+/// Creates three dead letters, and a shop that uses the proxied manager.
 async fn with_dead_letters(server: &RedisServer) -> (Clients, Shop, Vec<Ticket>) {
     let clients = Clients::to(server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
@@ -171,7 +171,7 @@ async fn retry_reports_success_despite_lost_reply() {
     clients.proxy.lose_reply_to("{queue:");
     let sent = clients.proxied.queue().retry(tickets[0]).await;
     clients.proxy.assert_lost_replies(1).await;
-    assert!(sent.unwrap(), "it was sent back, and says that it was not");
+    assert!(sent.unwrap(), "`retry` requeued the job, but returned false");
     assert_eq!(counts(&clients.direct).await[3], 2);
     let worker = shop.work(&clients.direct);
     until_dead(&clients.direct, tickets[0]).await;
@@ -186,16 +186,16 @@ async fn resent_retry_does_not_requeue_job_that_died_again() {
     let (clients, shop, tickets) = with_dead_letters(&server).await;
     let worker = shop.work(&clients.direct);
     clients.proxy.lose_reply_to("{queue:");
-    // What is sent again cannot arrive yet.
+    // The resent request must arrive only after the job has died again.
     clients.proxy.refuse(true);
     let (queue, ticket) = (clients.proxied.queue(), tickets[0]);
     let sending = spawn(async move { queue.retry(ticket).await });
     let again = async || shop.started().len() == 4 && counts(&clients.direct).await == [0, 0, 0, 3];
-    eventually("it has run and died again", TIMEOUT, again).await;
+    eventually("the job has run and died again", TIMEOUT, again).await;
     clients.proxy.refuse(false);
     assert!(
         sending.await.unwrap().unwrap(),
-        "it was sent back, and says that it was not"
+        "`retry` requeued the job, but returned false"
     );
     assert_eq!(counts(&clients.direct).await, [0, 0, 0, 3]);
     worker.stop().await;
@@ -246,12 +246,12 @@ async fn enqueue_without_reply_is_unavailable_within_5_s() {
     let clients = Clients::to(&server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let _held = hold(&clients.direct, 7).await;
-    // The refusal is answered, the storing is not.
+    // The acquire request gets its reply, but the enqueue request does not.
     clients.proxy.freeze_after_the(1, "{queue:");
     assert_unavailable(&shop, 7).await;
     clients.proxy.thaw();
     clients.proxy.cut();
-    // Whether it is stored is not known to the caller; if it is, it is so once.
+    // The caller cannot know whether the job was enqueued, but it must not exist twice.
     let [due, delayed, running, dead] = counts(&clients.direct).await;
     assert!(due + delayed <= 1 && running + dead == 0);
 }
@@ -269,7 +269,7 @@ async fn job_is_settled_after_disconnect_and_runs_once() {
     shop.open_gate(1);
     eventually("the body has ended", TIMEOUT, async || shop.finished().len() == 1).await;
     let refused = clients.proxy.refused();
-    eventually("it could not be told", TIMEOUT, async || {
+    eventually("the worker has failed to reconnect", TIMEOUT, async || {
         clients.proxy.refused() > refused
     })
     .await;

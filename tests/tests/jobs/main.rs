@@ -1,9 +1,7 @@
 //! The guarantees of `on_conflict = "queue"` on every backend, including under real server faults.
 //!
-//! Written from the outside: the tests know the public names, what the documentation says about
-//! them and what an operator sees in Redis. All annotated functions of this program stand in
-//! `functions`, because a worker finds every one of them, whichever test it works for; so they
-//! share one type of state. (But for one: see `rolling`.)
+//! The tests use only the public API and what an operator can see on the server. A worker finds
+//! every annotated function of this binary, so most of them share one state type, `Shop`.
 
 #![allow(
     clippy::unwrap_used,

@@ -13,7 +13,7 @@ async fn namespaces_share_neither_jobs_nor_locks() {
         let (our_shop, their_shop) = (Shop::new(&ours), Shop::new(&theirs));
         let their_worker = their_shop.work(&theirs);
         let our_ticket = our_shop.enqueue_free(7, "ours", Action::Succeed).await;
-        // After it in time, before it in everything else.
+        // This job is enqueued later, so their worker has had its chance to take ours.
         let their_ticket = their_shop.enqueue_free(7, "theirs", Action::Succeed).await;
         until_done(&theirs, their_ticket).await;
         assert_eq!((our_shop.runs("ours"), their_shop.runs("ours")), (0, 0));
@@ -46,7 +46,7 @@ async fn namespaces_with_special_characters_have_separate_queues() {
         for (locks, shop) in &all {
             assert_eq!(waiting(locks).await, 1);
             let worker = shop.work(locks);
-            eventually("it has run", BELOW_POLL_INTERVAL, async || {
+            eventually("the job has run", BELOW_POLL_INTERVAL, async || {
                 counts(locks).await == [0; 4]
             })
             .await;

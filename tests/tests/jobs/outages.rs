@@ -42,7 +42,7 @@ async fn enqueue_is_unavailable_without_access_to_queue_keys() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
-    // The lock may be asked for; what may not be written are the keys of the queue.
+    // The user may access locks, but not the keys of the queue.
     let command = "ACL SETUSER default reset on nopass ~lock:order:* ~lock:distributed-lock:fence* &* +@all";
     server.cli(&command.split(' ').collect::<Vec<_>>());
     let locks = fixture.builder().connect().await.unwrap();
@@ -54,7 +54,7 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
-    // It is kept also on a machine that is paused for a second.
+    // This ttl survives a stall of one second.
     let lease = ms(1_500);
     let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
     shop.until_running(1).await;
@@ -65,9 +65,9 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
         assert_eq!((job.worker(), job.attempts_made()), (Some("one"), 0));
         job.lease_expires_at().unwrap()
     };
-    // Kept for longer than one lease.
+    // The worker renews the lease for longer than one ttl.
     let end = claimed().await + 2 * lease;
-    eventually("it is kept", TIMEOUT, async || claimed().await > end).await;
+    eventually("the job lease is renewed", TIMEOUT, async || claimed().await > end).await;
     shop.open_gate(1);
     until_done(fixture.manager(), ticket).await;
     assert_eq!(shop.runs("slow"), 1);
@@ -91,7 +91,7 @@ async fn waiting_jobs_run_after_server_regains_memory() {
     let ended = async || waiting(fixture.another_manager()).await == 0;
     eventually("both have ended", TIMEOUT, ended).await;
     until_done(fixture.manager(), good).await;
-    // The outage has not used its only attempt.
+    // The outage did not use the job's only attempt.
     assert_eq!(
         until_dead(fixture.manager(), bad).await.cause(),
         Some(FailureReason::Failed)
@@ -111,7 +111,7 @@ async fn demoted_server_is_unavailable_until_promoted_again() {
     assert_eq!(shop.started(), [""; 0]);
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     let queue = locks.queue();
-    eventually("the call has run", TIMEOUT, async || {
+    eventually("the job has run", TIMEOUT, async || {
         queue.get(ticket).await.is_ok_and(|job| job.is_none())
     })
     .await;
@@ -134,10 +134,10 @@ async fn worker_stops_in_time_while_server_hangs() {
     worker.stop().await;
     assert!(started.elapsed() < BELOW_POLL_INTERVAL);
     server.resume();
-    // Told late, or not at all: then it runs once more when its claim is over.
+    // The acknowledgement may never arrive, so the job may still be on the server.
     let locks = fixture.another_manager();
     let queue = locks.queue();
-    eventually("the server answers", TIMEOUT, async || queue.get(ticket).await.is_ok()).await;
+    eventually("the server replies", TIMEOUT, async || queue.get(ticket).await.is_ok()).await;
     assert_eq!(shop.finished(), ["job"]);
 }
 
@@ -162,7 +162,7 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
     });
     shop.until_started(2).await;
     server.pause();
-    // Locks and claims are over by then.
+    // All locks and job leases expire during this time.
     tokio::time::sleep(ms(1_500)).await;
     server.resume();
     let queue = one.queue();
@@ -171,7 +171,7 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
             let end = queue.wait(ticket).await;
             matches!(end, Ok(JobOutcome::Done | JobOutcome::Dead { .. }))
         };
-        eventually("the call has ended", TIMEOUT, ended).await;
+        eventually("the job has ended", TIMEOUT, ended).await;
     }
     assert_exclusive(&shop);
     let [due, delayed, running, _] = counts(&one).await;
@@ -187,7 +187,7 @@ async fn hung_server_is_unavailable_within_5_s_and_enqueues_nothing() {
     server.pause();
     assert_unavailable(&shop, 7).await;
     server.resume();
-    // What is answered now comes after whatever the call left on its way.
+    // The server handles this request after any that the failed call left in its socket.
     let locks = fixture.builder().connect().await.unwrap();
     assert_eq!(counts(&locks).await, [0; 4]);
     assert_eq!(shop.started(), [""; 0]);
@@ -221,12 +221,12 @@ async fn worker_continues_after_server_pause() {
     let first = shop.enqueue_retrying(7, "before", Action::Succeed).await;
     server.pause();
     let worker = shop.work(fixture.another_manager());
-    // As long as any request waits for its answer.
+    // This waits for one request timeout, so the worker's request times out too.
     locks.queue().counts().await.unwrap_err();
     assert!(worker.is_running());
     server.resume();
     let queue = locks.queue();
-    eventually("the call has run", TIMEOUT, async || {
+    eventually("the job has run", TIMEOUT, async || {
         queue.get(first).await.is_ok_and(|call| call.is_none())
     })
     .await;

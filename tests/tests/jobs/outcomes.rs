@@ -38,13 +38,13 @@ async fn error_in_last_attempt_makes_dead_letter_with_message() {
         let error = job.last_error().unwrap();
         assert!(error.contains("the shop cannot: no stock"), "{error}");
         let JobOutcome::Dead { cause, error, .. } = until_ended(locks, ticket).await else {
-            panic!("it is dead");
+            panic!("the job is not dead");
         };
         assert_eq!((cause, Some(error.as_str())), (FailureReason::Failed, job.last_error()));
         assert_eq!(job.key().as_str(), key(7));
         assert!(job.function().unwrap().ends_with("::ship_one_attempt"));
         assert!(job.arguments().contains("no stock"), "{}", job.arguments());
-        // It dies on this machine: by this machine's clock.
+        // The server uses this machine's clock.
         let age = SystemTime::now()
             .duration_since(job.died_at().unwrap())
             .unwrap_or_default();
@@ -87,7 +87,7 @@ async fn job_releases_lock_after_success_error_and_panic() {
         for (order, action) in (0..).zip(actions) {
             let ticket = shop.enqueue_free(order, "job", action).await;
             until_ended(locks, ticket).await;
-            // Waits less than the lock's ttl.
+            // `hold` waits for less than the ttl, so it fails if the lock was leaked.
             hold(locks, order).await.release().await.unwrap();
         }
         worker.stop().await;
@@ -171,7 +171,7 @@ async fn failing_compensation_is_retried_until_dead_letter() {
         let job = until_dead(locks, ticket).await;
         assert_eq!(job.cause(), Some(FailureReason::Failed));
         let error = job.last_error().unwrap();
-        assert!(error.contains("no apology was accepted"), "{error}");
+        assert!(error.contains("the compensation failed"), "{error}");
         assert_eq!(shop.runs("slow"), 3);
         worker.stop().await;
     })
@@ -213,7 +213,7 @@ async fn running_job_reports_worker_and_lease_expiry() {
         assert_eq!(job.state(), JobState::Running);
         assert_eq!(job.worker(), Some("two"));
         assert_eq!(job.cause(), None);
-        // The claim's end is ahead.
+        // The job lease has not expired.
         assert!(job.lease_expires_at().unwrap() > SystemTime::now() - ms(100));
         assert_eq!((job.next_attempt_at(), job.died_at()), (None, None));
         shop.open_gate(1);

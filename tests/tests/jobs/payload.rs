@@ -14,7 +14,7 @@ fn parsed(text: &str) -> Value {
 /// The hash of the payloads in the default namespace.
 pub(crate) const PAYLOADS: &str = "lock:distributed-lock:{queue:lock:}:payloads";
 
-/// All that is stored of the one call that there is.
+/// Reads the payload of a job from Redis.
 pub(crate) fn payload(server: &RedisServer, ticket: Ticket) -> Value {
     parsed(&server.cli(&["HGET", PAYLOADS, &ticket.to_string()]))
 }

@@ -1,4 +1,4 @@
-//! A Redis user with no more permissions than the guide asks for.
+//! A Redis user with only the permissions that the guide lists.
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobState};
@@ -12,7 +12,7 @@ use crate::support::{
 
 const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
 
-/// The rules of the smallest user that works, and those of the table's row that begins like this.
+/// The guide's minimal ACL rules, plus those of the table row that starts with `row`.
 fn rules(row: &str) -> Vec<&'static str> {
     let (_, rest) = GUIDE.split_once("ACL SETUSER locker ").unwrap();
     let (smallest, rest) = rest.split_once("```").unwrap();
@@ -22,7 +22,7 @@ fn rules(row: &str) -> Vec<&'static str> {
     smallest.split_whitespace().chain(more.split_whitespace()).collect()
 }
 
-/// A manager of a user with what locks and jobs need, and nothing else.
+/// Connects as a user with only the permissions for locks and jobs.
 async fn least_privileged(server: &RedisServer) -> LockManager {
     let rules = rules("| jobs");
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
@@ -32,7 +32,7 @@ async fn least_privileged(server: &RedisServer) -> LockManager {
     let locks = LockManager::connect(&server.url_with("locker:secret@", ""))
         .await
         .unwrap();
-    // The one question that a server may refuse: INFO, when the program starts.
+    // The server may deny INFO, which the manager sends once when it connects.
     server.cli(&["ACL", "LOG", "RESET"]);
     locks
 }
@@ -43,10 +43,10 @@ async fn permissions_from_guide_allow_every_job_operation() {
     let locks = least_privileged(&server).await;
     let (shop, queue) = (Shop::new(&locks), locks.queue());
     let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
-    // Stored, claimed, kept for longer than its claim, done.
+    // A job is enqueued, leased, renewed and settled.
     let slow = shop.enqueue_free(1, "slow", Action::Sleep { ms: 900 }).await;
     until_done(&locks, slow).await;
-    // Postponed behind a holder; cancelled.
+    // A job is postponed because its lock is held, and another is cancelled.
     let guard = hold(&locks, 2).await;
     let late = ticket_of(ship_short_delay(&shop, 2, "late".into(), Action::Succeed).await);
     until_postponed(&locks, late).await;
@@ -57,7 +57,7 @@ async fn permissions_from_guide_allow_every_job_operation() {
     }
     guard.release().await.unwrap();
     until_done(&locks, late).await;
-    // Dead, retried in bulk, forgotten.
+    // A dead letter is retried, retried in bulk, and purged.
     let bad = shop.enqueue_free(3, "bad", fail()).await;
     until_dead(&locks, bad).await;
     assert!(queue.retry(bad).await.unwrap());

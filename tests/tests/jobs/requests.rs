@@ -12,10 +12,10 @@ use crate::support::{
     old_worker, until_dead, until_done, until_postponed, until_unsupported,
 };
 
-/// What is looked at.
+/// The period in which requests are counted.
 const WINDOW: Duration = Duration::from_secs(2);
 
-/// A server, a proxy in front of it, a manager on the proxy and one that is not.
+/// Returns a server, its proxy, a manager behind the proxy, and a direct manager.
 async fn behind_proxy() -> (RedisServer, Proxy, LockManager, LockManager) {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
@@ -24,7 +24,7 @@ async fn behind_proxy() -> (RedisServer, Proxy, LockManager, LockManager) {
     (server, proxy, proxied, direct)
 }
 
-/// How many requests come in a while, once what was begun has come to rest.
+/// Counts the requests in [`WINDOW`], after the initial ones have passed.
 async fn requests(proxy: &Proxy) -> usize {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let before = proxy.requests_with("");
@@ -55,7 +55,7 @@ async fn worker_does_not_poll_for_held_locks() {
     let requests = requests(&proxy).await;
     assert!(
         requests <= 20,
-        "{requests} requests in {WINDOW:?} for {JOBS} calls that wait"
+        "{requests} requests in {WINDOW:?} for {JOBS} waiting jobs"
     );
     assert_eq!(shop.started(), [""; 0]);
     worker.stop().await;
@@ -68,7 +68,7 @@ async fn direct_call_reads_queue_once_and_writes_no_queue_key() {
     ship(&shop, 7, "direct".into(), Action::Succeed).await.unwrap();
     let queue_keys = |key: &String| key.contains("{queue:");
     assert_eq!(server.keys().iter().filter(|key| queue_keys(key)).count(), 0);
-    // Acquire, the look for unfinished calls, and release.
+    // A call acquires the lock, checks for unfinished jobs, and releases the lock.
     let requests = || ["lock:order:7", "{queue:"].map(|part| proxy.requests_with(part));
     let before = requests();
     ship(&shop, 7, "direct again".into(), Action::Succeed).await.unwrap();
@@ -87,7 +87,7 @@ async fn drained_queue_leaves_few_permanent_keys() {
         until_done(&locks, ticket).await;
     }
     worker.stop().await;
-    // How a call ended is known for ten minutes.
+    // The outcome of a job is kept for ten minutes.
     let mut keys = server.keys();
     keys.retain(|key| server.ttl(key).is_none_or(|ttl| ttl > Duration::from_secs(600)));
     assert!(keys.len() <= 12, "{keys:?}");
@@ -175,7 +175,7 @@ async fn distant_worker_batches_polls_for_finished_jobs() {
         let worker = WorkerTask::start(shop.worker(locks).concurrency(CONCURRENCY));
         shop.until_running(CONCURRENCY).await;
 
-        // Only a request for jobs has this text, for those that it makes dead letters.
+        // Only a poll contains this text: it is the error for unsupported jobs.
         let polls = || fixture.proxies()[0].requests_with("no worker could run");
         let before = polls();
         shop.open_gate(CONCURRENCY);
@@ -223,8 +223,8 @@ async fn client_clock_is_never_sent_to_redis() {
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(500)));
-    // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted,
-    // retried, cancelled.
+    // These jobs go through every step: enqueue, lease, renewal, lost lease, postponement, dead
+    // letter and retry.
     let good = shop.enqueue_free(1, "good", Action::Sleep { ms: 900 }).await;
     until_done(&locks, good).await;
     let guard = hold_key(&locks, "brief:2").await;
@@ -243,8 +243,7 @@ async fn client_clock_is_never_sent_to_redis() {
     locks.queue().counts().await.unwrap();
     worker.stop().await;
 
-    // Seconds, milliseconds and microseconds begin with the same digits; six of them stand for
-    // three hours.
+    // A timestamp starts with the same six digits in any unit. They change about every three hours.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     for clock in [now, now - 3_600, now + 3_600] {
         let digits = (clock / 10_000).to_string();
@@ -253,6 +252,6 @@ async fn client_clock_is_never_sent_to_redis() {
     }
     assert!(
         proxy.requests_with("{queue:") > 10,
-        "too little was sent for this to show anything"
+        "too few requests were sent to prove anything"
     );
 }

@@ -6,17 +6,17 @@ use lock_tests::{RedisServer, TIMEOUT, eventually};
 
 use crate::support::{Action, Shop, assert_exclusive, counts, fail, hold, key, until_dead, until_done, until_ended};
 
-/// A server that loses nothing that it has answered.
+/// Starts a server that persists every write before it replies.
 fn durable() -> RedisServer {
     RedisServer::start_with(|config| {
         config.set("appendonly", "yes").set("appendfsync", "always");
     })
 }
 
-/// The call is done some time; meanwhile the server may be unavailable.
+/// Waits until the job is done, and ignores errors meanwhile.
 async fn until_done_despite_outage(locks: &LockManager, ticket: Ticket) {
     let queue = locks.queue();
-    let what = format!("the call {ticket} is done");
+    let what = format!("the job {ticket} is done");
     eventually(&what, TIMEOUT, async || {
         queue.wait(ticket).await.is_ok_and(|end| end == JobOutcome::Done)
     })
@@ -70,7 +70,7 @@ async fn restart_with_aof_loses_no_job() {
     worker.stop().await;
 }
 
-/// What is stored of these calls, but for whether their time has come.
+/// The key, arguments and enqueue time of each job.
 async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, String, std::time::SystemTime)> {
     let mut jobs = Vec::new();
     for ticket in tickets {
@@ -94,7 +94,7 @@ async fn jobs_keep_order_across_server_restarts() {
     }
     let worker = shop.work(&locks);
     for started in [4, 14] {
-        let what = format!("{started} calls have begun");
+        let what = format!("{started} jobs have started");
         eventually(&what, TIMEOUT, async || shop.started().len() >= started).await;
         server.restart();
     }

@@ -33,9 +33,9 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
         until_unsupported(locks, 1).await;
         let second = shop.enqueue_free(7, "second", Action::Succeed).await;
 
-        // An operator sees what it waits for.
+        // An operator can see why the job waits.
         let [job] = &locks.queue().list(JobState::Unsupported, 0, 10).await.unwrap()[..] else {
-            panic!("one call is listed");
+            panic!("exactly one job must be listed");
         };
         assert_eq!((job.ticket(), job.attempts_made()), (first, 0));
         assert_eq!(job.cause(), Some(FailureReason::MissingState));
@@ -45,13 +45,13 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
         let age = SystemTime::now().duration_since(job.unsupported_since().unwrap());
         let age = age.unwrap_or_default();
         assert!(age < TIMEOUT, "{age:?}");
-        // The old worker continues with what it knows.
+        // The old worker still runs the jobs that it supports.
         until_done(locks, enqueue_bill(&shop, locks, 7).await).await;
 
         let new = shop.work(fixture.another_manager());
         until_done(locks, second).await;
         assert_eq!(shop.finished(), ["bill", "first", "second"]);
-        // While both are there, too: sooner than any worker looks without having been told.
+        // While both workers run, the new one gets each job without waiting for its poll interval.
         for order in 0..6 {
             let ticket = shop.enqueue_free(order, "at once", Action::Succeed).await;
             until_done(locks, ticket).await;
@@ -65,7 +65,7 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
 
 #[tokio::test]
 async fn backlog_of_unsupported_jobs_blocks_neither_worker() {
-    // More than two polls can return.
+    // This backlog needs at least three polls.
     const JOBS: u64 = 250;
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
@@ -79,14 +79,18 @@ async fn backlog_of_unsupported_jobs_blocks_neither_worker() {
         }
         let known = enqueue_bill(&shop, locks, 7).await;
         let old = WorkerTask::start(old_worker(&shop, locks));
-        // Deadlines for progress, not for all of the work.
+        // The deadline applies to each step, because a slow machine may need longer for all of
+        // them.
         for goal in (50..=JOBS).step_by(50) {
             let unsupported = async || locks.queue().counts().await.unwrap().unsupported;
-            eventually("more are set aside", TIMEOUT, async || unsupported().await >= goal).await;
+            eventually("more jobs are unsupported", TIMEOUT, async || {
+                unsupported().await >= goal
+            })
+            .await;
         }
         until_done(locks, known).await;
         until_unsupported(locks, JOBS).await;
-        // Behind all of them.
+        // This job is enqueued behind the whole backlog.
         until_done(locks, enqueue_bill(&shop, locks, 8).await).await;
 
         let new = shop.work(fixture.another_manager());

@@ -11,9 +11,9 @@ use crate::support::{
     hold, key, ms, promptly, until_done, waiting,
 };
 
-/// Waits until the call is stored and nobody runs it; as it was handed back, it was not tried.
+/// Waits until the job is back in the queue, with no attempt used and its lock free.
 async fn until_returned(locks: &LockManager, ticket: Ticket) {
-    eventually("the call is handed back", BELOW_POLL_INTERVAL, async || {
+    eventually("the job is back in the queue", BELOW_POLL_INTERVAL, async || {
         waiting(locks).await == 1
     })
     .await;
@@ -40,7 +40,7 @@ async fn stopping_worker_waits_for_running_bodies() {
         shop.open_gate(1);
         promptly("the worker stops", stopped).await.unwrap().unwrap();
         assert_eq!(shop.finished(), ["gate"]);
-        // Settled before the worker had ended.
+        // The worker settled the job before it stopped.
         assert_eq!(
             fixture.another_manager().queue().wait(ticket).await.unwrap(),
             JobOutcome::Done
@@ -60,7 +60,7 @@ async fn stopping_worker_takes_no_new_jobs() {
         let second = shop.enqueue_free(2, "comes too late", Action::Succeed).await;
         let third = shop.enqueue(1, "comes too late too", Action::Succeed).await;
         let stopped = worker.request_stop();
-        // Whoever asks now asks after the worker was told; on one thread it has heard that by then.
+        // The worker shares this thread, so it sees the stop signal during this sleep.
         tokio::time::sleep(ms(50)).await;
         shop.open_gate(1);
         promptly("the worker stops", stopped).await.unwrap().unwrap();
@@ -104,7 +104,7 @@ async fn body_outlasting_grace_is_dropped_and_job_returned() {
         shop.until_running(1).await;
         worker.stop().await;
         assert_eq!(shop.running(), 0, "the body outlives its worker");
-        // Handed back when the worker has ended, and not only when its claim does.
+        // The job returns when the worker stops, long before its lease would expire.
         until_returned(fixture.another_manager(), ticket).await;
         let worker = shop.work(fixture.another_manager());
         until_done(locks, ticket).await;
@@ -176,7 +176,7 @@ async fn returning_job_uses_no_attempt() {
         let outcome = ship_short_delay(&shop, 7, "unlucky".into(), Action::Hang).await;
         let ticket = outcome.unwrap().ticket().unwrap();
         guard.release().await.unwrap();
-        // It has three attempts.
+        // The job has only three attempts.
         for round in 1..=5 {
             let worker = WorkerTask::start(shop.worker(locks).grace(ms(1)));
             shop.until_started(round).await;
@@ -209,7 +209,7 @@ async fn manager_shutdown_stops_worker_and_keeps_its_jobs() {
     .await;
 }
 
-/// Takes a second lock after the gate.
+/// Acquires a second lock after it has passed the gate.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "outer", &Action::Gate).await?;
@@ -225,7 +225,7 @@ async fn running_job_acquires_second_lock_and_finishes_during_shutdown() {
         shop.until_running(1).await;
         let shutdown = locks.shutdown(BELOW_POLL_INTERVAL);
         let opens = async {
-            // The shutdown has begun when this is polled again.
+            // After this yield, the shutdown has started.
             tokio::task::yield_now().await;
             shop.open_gate(1);
         };
@@ -252,7 +252,7 @@ async fn worker_returns_jobs_when_its_runtime_ends() {
             let runtime = runtime.unwrap();
             runtime.block_on(async {
                 let worker = spawn(worker.run_until(std::future::pending::<()>()));
-                // When the runtime ends, the worker does too, in the middle of everything.
+                // The end of the runtime drops the worker while its body runs.
                 let _ = stopped.await;
                 drop(worker);
             });
@@ -261,7 +261,7 @@ async fn worker_returns_jobs_when_its_runtime_ends() {
         stop.send(()).unwrap();
         tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
-        // Long before its claim is over.
+        // The job must return long before its lease would expire.
         let worker = shop.work(locks);
         until_done(locks, ticket).await;
         assert_exclusive(&shop);

@@ -14,25 +14,25 @@ use tokio::task::JoinHandle;
 
 use crate::functions::{self, Ledger};
 
-/// The longest that something may take which happens immediately, on a machine with other work. Far
-/// below every ttl and every delay that it is compared with.
+/// The bound for what must follow from a notification. It is below a worker's poll interval (10 s)
+/// and the default ttls (30 s), so neither polling nor expiry can make a test pass.
 pub(crate) const BELOW_POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// The longest that a call may take when the backend does not answer.
+/// The time in which a call must fail if the server does not reply.
 pub(crate) const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(5);
 
-/// What a worker's request for jobs contains on PostgreSQL.
+/// Text that identifies a worker's poll on PostgreSQL.
 pub(crate) const POLL: &str = r#""do":"lease""#;
 
 pub(crate) const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Awaits something that must happen immediately.
+/// Awaits `future` for at most [`BELOW_POLL_INTERVAL`].
 pub(crate) async fn promptly<F: Future>(what: &str, future: F) -> F::Output {
     within(BELOW_POLL_INTERVAL, what, future).await
 }
 
-/// What a body fails with when it is told to, beside the lock's own errors.
+/// The error type of the annotated functions.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShopError {
     #[error("the shop cannot: {0}")]
@@ -46,31 +46,31 @@ pub(crate) fn fail() -> Action {
     Action::Fail("no stock".into())
 }
 
-/// What a body does. It is stored with the call.
+/// What a body does. It is an argument, so it is stored in the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
-    /// Is done immediately.
+    /// Returns immediately.
     Succeed,
-    /// Lets others have their turn.
+    /// Sleeps, so that other tasks can run.
     Sleep { ms: u64 },
-    /// Waits until the test lets it go.
+    /// Waits for [`Shop::open_gate`].
     Gate,
     /// Fails with this text.
     Fail(String),
     /// Panics with this text.
     Panic(String),
-    /// Fails on the first run, panics on the second one, and is done on the third.
+    /// Fails on the first run, panics on the second, and succeeds on the third.
     Recover,
-    /// Keeps its thread busy.
+    /// Blocks its thread.
     Block { ms: u64 },
-    /// Never ends; but on the next run, it does.
+    /// Hangs on the first run, and succeeds on the next.
     HangOnce,
     /// Never ends.
     Hang,
 }
 
-/// The one state of all functions: the manager of direct callers, and what the bodies did. Clones
-/// share what they saw.
+/// The state of the annotated functions: the manager for direct calls, and a journal of what the
+/// bodies did. Clones share the journal.
 #[derive(Clone)]
 pub(crate) struct Shop {
     locks: LockManager,
@@ -90,7 +90,7 @@ struct Journal {
     max_running: usize,
     /// The orders whose lock the test holds at the moment.
     held: HashSet<u64>,
-    /// What must never happen, and did.
+    /// The violations of mutual exclusion so far.
     violations: Vec<String>,
 }
 
@@ -119,7 +119,7 @@ impl Shop {
         }
     }
 
-    /// A worker of that manager, lent this shop.
+    /// Builds a worker of `locks` that has this shop as its state.
     pub(crate) fn worker(&self, locks: &LockManager) -> Worker {
         locks
             .worker()
@@ -127,13 +127,13 @@ impl Shop {
             .state(Ledger(self.with_manager(locks)))
     }
 
-    /// Starts a worker of that manager.
+    /// Starts a worker of `locks`.
     pub(crate) fn work(&self, locks: &LockManager) -> WorkerTask {
         WorkerTask::start(self.worker(locks))
     }
 
-    /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_one_attempt`] if
-    /// the body is to fail, so that it is dead then.
+    /// Enqueues a job for an order whose lock is held. A job that fails or panics gets only one
+    /// attempt.
     pub(crate) async fn enqueue(&self, order: u64, name: &str, action: Action) -> Ticket {
         ticket_of(match action {
             Action::Fail(_) | Action::Panic(_) => {
@@ -157,66 +157,65 @@ impl Shop {
         enqueue_with(&self.locks, &key(order), call).await
     }
 
-    /// The names of the calls whose bodies began, in that order.
+    /// The names of the bodies that have started, in order.
     pub(crate) fn started(&self) -> Vec<String> {
         self.shared.journal.lock().unwrap().started.clone()
     }
 
-    /// The names of the calls whose bodies came to their end, in that order.
+    /// The names of the bodies that have succeeded, in order.
     pub(crate) fn finished(&self) -> Vec<String> {
         self.shared.journal.lock().unwrap().finished.clone()
     }
 
-    /// How often the body of this call began.
+    /// How often the body with this name has started.
     pub(crate) fn runs(&self, name: &str) -> usize {
         self.started().iter().filter(|started| *started == name).count()
     }
 
-    /// How many bodies are under way.
+    /// The number of running bodies.
     pub(crate) fn running(&self) -> usize {
         self.shared.journal.lock().unwrap().running.len()
     }
 
-    /// How many bodies were under way at most.
+    /// The largest number of bodies that ran at the same time.
     pub(crate) fn max_running(&self) -> usize {
         self.shared.journal.lock().unwrap().max_running
     }
 
-    /// From now on (`true`) the test holds the lock of this order: a body that is there is a
-    /// violation.
+    /// Records whether the test holds the lock of `order`. No body may run for it meanwhile.
     pub(crate) fn mark_held(&self, order: u64, held: bool) {
         let mut journal = self.shared.journal.lock().unwrap();
         if held {
             journal.held.insert(order);
             let running = journal.running.iter().any(|(running, _)| *running == order);
             if running {
-                journal.violations.push(format!(
-                    "a body of order {order} is there while the test holds its lock"
-                ));
+                journal
+                    .violations
+                    .push(format!("a body of order {order} runs while the test holds its lock"));
             }
         } else {
             journal.held.remove(&order);
         }
     }
 
-    /// Waits until so many bodies are under way.
+    /// Waits until exactly `count` bodies are running.
     pub(crate) async fn until_running(&self, count: usize) {
-        let what = format!("{count} bodies are under way");
+        let what = format!("{count} bodies are running");
         eventually(&what, BELOW_POLL_INTERVAL, async || self.running() == count).await;
     }
 
-    /// Waits until so many bodies began.
+    /// Waits until at least `count` bodies have started.
     pub(crate) async fn until_started(&self, count: usize) {
-        let what = format!("{count} bodies have begun");
+        let what = format!("{count} bodies have started");
         eventually(&what, BELOW_POLL_INTERVAL, async || self.started().len() >= count).await;
     }
 
-    /// Lets so many bodies pass the gate, now or when they come.
+    /// Lets this many bodies pass the gate, now or later.
     pub(crate) fn open_gate(&self, bodies: usize) {
         self.shared.gate.add_permits(bodies);
     }
 
-    /// What all bodies do. Gives the order.
+    /// The body of every annotated function. Returns `order`.
     pub(crate) async fn perform(&self, order: u64, name: &str, action: &Action) -> Result<u64, ShopError> {
         let _running = self.enter(order, name);
         let runs = self.runs(name);
@@ -264,7 +263,7 @@ impl Shop {
     }
 }
 
-/// A body that is under way.
+/// Keeps a body in the journal's list of running bodies until it is dropped.
 struct RunningBody<'a> {
     shop: &'a Shop,
     order: u64,
@@ -281,7 +280,7 @@ impl Drop for RunningBody<'_> {
     }
 }
 
-/// A worker under way, in a task of its own.
+/// A worker that runs in its own task.
 pub(crate) struct WorkerTask {
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), LockError>>,
@@ -294,13 +293,13 @@ impl WorkerTask {
         WorkerTask { stop, task }
     }
 
-    /// Tells it to stop, without waiting for that.
+    /// Signals the worker to stop, and returns its task.
     pub(crate) fn request_stop(self) -> JoinHandle<Result<(), LockError>> {
         let _ = self.stop.send(());
         self.task
     }
 
-    /// Stops it, and waits until it has stopped.
+    /// Stops the worker, and waits until it has stopped.
     pub(crate) async fn stop(self) {
         let task = self.request_stop();
         promptly("the worker stops", task).await.unwrap().unwrap();
@@ -313,7 +312,7 @@ impl WorkerTask {
         assert!(ended.unwrap_err().is_cancelled());
     }
 
-    /// Whether it works.
+    /// Whether the worker is still running.
     pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }
@@ -324,61 +323,61 @@ pub(crate) fn key(order: u64) -> String {
     format!("order:{order}")
 }
 
-/// Takes the lock of an order, for a time that no test lives to see.
+/// Acquires the lock of an order.
 pub(crate) async fn hold(locks: &LockManager, order: u64) -> LockGuard {
     hold_key(locks, &key(order)).await
 }
 
-/// Takes a lock, for a time that no test lives to see.
+/// Acquires a lock with a ttl that outlasts the test.
 pub(crate) async fn hold_key(locks: &LockManager, key: &str) -> LockGuard {
     let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait(BELOW_POLL_INTERVAL);
     lock.acquire().await.unwrap()
 }
 
-/// How the call ends, which it must soon.
+/// Waits for the outcome of a job.
 pub(crate) async fn until_ended(locks: &LockManager, ticket: Ticket) -> JobOutcome {
     let queue = locks.queue();
-    let what = format!("the call {ticket} ends");
+    let what = format!("the job {ticket} ends");
     promptly(&what, queue.wait(ticket)).await.unwrap()
 }
 
-/// The call must be done soon.
+/// Waits for a job, which must succeed.
 pub(crate) async fn until_done(locks: &LockManager, ticket: Ticket) {
     assert_eq!(until_ended(locks, ticket).await, JobOutcome::Done);
 }
 
-/// The call must be a dead letter soon.
+/// Waits for a job, which must become a dead letter.
 pub(crate) async fn until_dead(locks: &LockManager, ticket: Ticket) -> Job {
     let end = until_ended(locks, ticket).await;
     assert!(matches!(end, JobOutcome::Dead { .. }), "{end:?}");
     get_job(locks, ticket).await
 }
 
-/// The call as it is stored now.
+/// Reads a job, which must exist.
 pub(crate) async fn get_job(locks: &LockManager, ticket: Ticket) -> Job {
     let job = locks.queue().get(ticket).await.unwrap();
-    job.unwrap_or_else(|| panic!("the call {ticket} is not stored"))
+    job.unwrap_or_else(|| panic!("the job {ticket} does not exist"))
 }
 
-/// How many calls are due, delayed, running and dead.
+/// The numbers of due, delayed, running and dead jobs.
 pub(crate) async fn counts(locks: &LockManager) -> [u64; 4] {
     let counts = locks.queue().counts().await.unwrap();
     [counts.due, counts.delayed, counts.running, counts.dead]
 }
 
-/// How many calls wait, due or delayed.
+/// The number of due and delayed jobs.
 pub(crate) async fn waiting(locks: &LockManager) -> u64 {
     let [due, delayed, _, _] = counts(locks).await;
     due + delayed
 }
 
-/// Nothing that must never happen did.
+/// Asserts that no body ran without its lock, or at the same time as another holder.
 pub(crate) fn assert_exclusive(shop: &Shop) {
     let violations = shop.shared.journal.lock().unwrap().violations.clone();
     assert_eq!(violations, [""; 0]);
 }
 
-/// Waits until a worker has tried the call and found its lock taken.
+/// Waits until a worker has postponed the job because its lock is held.
 pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
     let has_error = async || get_job(locks, ticket).await.last_error().is_some();
     eventually("a worker has found the lock held", TIMEOUT, has_error).await;
@@ -420,16 +419,16 @@ pub(crate) fn old_worker(shop: &Shop, locks: &LockManager) -> Worker {
     locks.worker().state(Ledger(shop.with_manager(locks)))
 }
 
-/// Waits until so many calls are left to workers that know them.
+/// Waits until `count` jobs are marked as unsupported.
 pub(crate) async fn until_unsupported(locks: &LockManager, count: u64) {
-    let what = format!("{count} calls wait for a worker that knows them");
+    let what = format!("{count} jobs are unsupported");
     eventually(&what, TIMEOUT, async || {
         locks.queue().counts().await.unwrap().unsupported == count
     })
     .await;
 }
 
-/// A ticket of a call that never was.
+/// A ticket that belongs to no job.
 pub(crate) fn unknown_ticket() -> Ticket {
     "3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a".parse().unwrap()
 }

@@ -11,12 +11,12 @@ use tracing::Span;
 use crate::functions::ship_traced;
 use crate::support::{Action, Shop, WorkerTask, enqueue_with, fail, until_dead, until_done};
 
-/// The events that say this in any of their fields.
+/// The events that contain `text` in any field.
 fn events_with(text: &str) -> Vec<Traced> {
     Traces::of_process().events(|event| event.fields.say(text))
 }
 
-/// The spans around runs of this call's body, one for each run that has begun.
+/// The fields of the `job` span for each run of the body with this name.
 fn runs(name: &str) -> Vec<Fields> {
     let of_body = |event: &Traced| event.fields.get("message") == "the body runs" && event.fields.get("name") == name;
     let events = Traces::of_process().events(of_body);
@@ -82,7 +82,7 @@ async fn dead_letter_logs_warning_with_key_ticket_and_reason() {
         until_dead(locks, ticket).await;
         let warned = async || {
             let mut events = events_with("no stock");
-            // In its fields, or in those of the span that it is in.
+            // The values may be in the event's fields or in those of its spans.
             let all = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans);
             events.retain(|event| event.is_warning() && all(event).contains(&ticket.to_string()));
             events
@@ -110,7 +110,10 @@ async fn redacted_key_appears_in_no_span_or_event() {
         let panics = enqueue_traced(&locks, &shop, &name, Action::Panic("no sense".into())).await;
         until_dead(&locks, panics).await;
         worker.stop().await;
-        assert!(!runs(&name).is_empty(), "nothing was traced, so this showed nothing");
+        assert!(
+            !runs(&name).is_empty(),
+            "nothing was traced, so the test proves nothing"
+        );
 
         let events = events_with(&key);
         assert!(events.is_empty(), "{events:?}");
@@ -121,11 +124,11 @@ async fn redacted_key_appears_in_no_span_or_event() {
 }
 
 tokio::task_local! {
-    /// What a tracing system knows of who calls.
+    /// Stands for the caller's trace context.
     static REQUEST: String;
 }
 
-/// Carries a request's name, and says where it arrived.
+/// Propagates [`REQUEST`], and logs it in the job's span.
 struct Requests;
 
 impl TracePropagation for Requests {
@@ -173,7 +176,7 @@ async fn worker_without_propagation_ignores_trace_context() {
         let shop = Shop::new(&caller);
         let ticket = REQUEST
             .scope(
-                "nobody asks".to_owned(),
+                "ignored".to_owned(),
                 enqueue_traced(&caller, &shop, &name, Action::Succeed),
             )
             .await;

@@ -79,7 +79,7 @@ async fn job_runs_at_due_time_without_notification() {
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let outcome = ship_short_delay(&shop, 7, "job".into(), Action::Succeed).await.unwrap();
-    // In silence, as a client that knows nothing of us does it.
+    // A foreign client releases the lock without a notification.
     server.cli(&["DEL", "lock:order:7"]);
     until_done(locks, outcome.ticket().unwrap()).await;
     worker.stop().await;
@@ -95,8 +95,8 @@ async fn release_racing_with_enqueue_is_never_missed() {
             let caller = shop.clone();
             let name = format!("job {round}");
             let call = spawn(async move { ship(&caller, 7, name, Action::Succeed).await });
-            // The release falls into every moment between the refusal, the storing and the worker's
-            // watch.
+            // The delay grows with each round, so that the release hits each step: the conflict,
+            // the enqueue and the worker's subscription.
             let started = Instant::now();
             while started.elapsed() < Duration::from_micros(round * 100) {
                 tokio::task::yield_now().await;
@@ -120,7 +120,7 @@ async fn worker_is_woken_after_its_connections_are_killed() {
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-    // Everybody but the harness, twice: also whoever was just coming back.
+    // The second kill also hits clients that are just reconnecting.
     for _ in 0..2 {
         server.cli(&["CLIENT", "KILL", "USER", "default"]);
     }

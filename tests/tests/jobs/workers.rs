@@ -49,7 +49,7 @@ async fn worker_stopped_before_start_leaves_no_body_unfinished() {
         let worker = shop.worker(locks);
         promptly("it stops", worker.run_until(ready(()))).await.unwrap();
         assert_eq!(counts(locks).await[3], 0);
-        // It may have been claimed; then it was handed back, or ran to its end.
+        // The worker may have leased the job. Then it has returned or finished it.
         assert!(shop.started().len() == shop.finished().len());
     })
     .await;
@@ -61,7 +61,7 @@ async fn worker_of_shut_down_manager_ends_promptly() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.worker(locks);
         locks.shutdown(ms(100)).await;
-        // Without work or with an error, but not never.
+        // Either result is fine, as long as the worker ends.
         let _ = promptly("it ends", worker.run_until(pending::<()>())).await;
     })
     .await;

@@ -1,4 +1,4 @@
-//! `compensate`: which parameters it gets, and that the body is gone when it runs.
+//! `compensate`: which parameters it can use, and when it runs.
 
 use crate::mock_runtime::{LostReason, Noted, Refused, events, lose_next_lease, note};
 use crate::run;

@@ -1,5 +1,5 @@
-//! The body's locals and all parameters are dropped before the lock is given back, whether the body
-//! ends, panics or is dropped in the middle.
+//! The body's locals and all parameters are dropped before the lock is released, whether the body
+//! returns, panics or is cancelled.
 
 use crate::mock_runtime::{Noted, Refused, events, note};
 use lock_runtime::distributed_lock;
@@ -27,7 +27,7 @@ async fn end(how: End) -> Result<(), Refused> {
     }
 }
 
-/// Polls once, drops what is still there, and says what was dropped when.
+/// Polls `future` once, drops it, and returns the order of the drops.
 fn order<F: Future>(future: F) -> String {
     events();
     let _ = catch_unwind(AssertUnwindSafe(|| {

@@ -1,5 +1,5 @@
-//! What the attribute adds to a future: at most a fifth of the plain one and 512 bytes, also when
-//! locked functions call each other.
+//! The attribute grows a future by at most 20 % plus 512 bytes, even if locked functions call each
+//! other.
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LostReason, distributed_lock};
@@ -79,7 +79,7 @@ async fn locked_three<const N: usize>(id: u64) -> LockResult {
     Ok(locked_two::<N>(id).await? + u64::from(bytes[0]))
 }
 
-/// Prints, so that `--nocapture` shows the numbers.
+/// Also prints both sizes, for `--nocapture`.
 #[track_caller]
 fn assert_small<P: Future, L: Future>(what: &str, plain: P, locked: L) {
     let (plain, locked) = (size_of_val(&plain), size_of_val(&locked));

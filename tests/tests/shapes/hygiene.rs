@@ -1,4 +1,4 @@
-//! Macros, metavariables, shadowed names, other attributes.
+//! Hygiene: `macro_rules!`, shadowed names and re-exports.
 
 use crate::{locked, run};
 use lock_runtime::{LockError, distributed_lock};
@@ -19,7 +19,7 @@ fn attribute_works_inside_macro_rules() {
             Ok(format!("{id}{name}{more}"))
         }
     }
-    // The template is the macro's, the parameters the caller's.
+    // The macro wrote the template, and its caller wrote the parameters.
     assert_eq!(run(ship(1, "a", true)).unwrap(), "1atrue");
 }
 

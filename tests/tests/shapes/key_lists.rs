@@ -9,7 +9,7 @@ use crate::run;
 
 type Held = Result<String, LockError>;
 
-/// The keys of the lease around the caller, separated by spaces.
+/// The keys of the current lease, separated by spaces.
 fn held() -> String {
     let keys = lock_runtime::current().map(|lease| lease.keys().iter().map(Key::to_string).collect::<Vec<_>>());
     keys.unwrap_or_default().join(" ")

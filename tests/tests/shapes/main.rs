@@ -44,14 +44,14 @@ use lock_runtime::LockManager;
 use std::pin::Pin;
 use std::sync::{Mutex, Once, PoisonError};
 
-/// Runs a future to its end, with an in-process manager installed: one at a time, because there is
-/// one such manager and two tests may lock the same key.
+/// Runs a future with an in-memory manager installed. Only one future runs at a time, because the
+/// tests share that manager and may lock the same key.
 fn run<T>(future: impl Future<Output = T>) -> T {
     static ALONE: Mutex<()> = Mutex::new(());
     install();
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let mut output = None;
-    // Without its type, so that the runtime's code is compiled once and not for each test.
+    // The type is erased, so that tokio's code is compiled once and not for each test.
     let future: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async { output = Some(future.await) });
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -67,7 +67,7 @@ fn install() {
     INSTALLED.call_once(|| LockManager::in_memory().install().expect("nobody else installs one"));
 }
 
-/// Is the caller inside a body that holds a lock?
+/// Whether the caller runs inside a body that holds a lock.
 fn locked() -> bool {
     lock_runtime::current().is_some()
 }

@@ -1,8 +1,7 @@
-//! A queue without a store, for functions with `crate = crate::mock_runtime` and
-//! `on_conflict = "queue"`. A test gets hold of the function by calling it, and runs it with
-//! arguments of its own.
+//! A queue without a store, for functions with `crate = crate::mock_runtime` and `on_conflict =
+//! "queue"`. A test calls a function to record it, and can then run it as a worker would.
 
-#![allow(unreachable_pub, missing_docs)] // as in `double`
+#![allow(unreachable_pub, missing_docs)] // as in `mock_runtime`
 
 use crate::mock_runtime::__private::{self, CallOptions, Ended, Returns};
 use crate::mock_runtime::{LostReason, note};
@@ -25,7 +24,7 @@ thread_local! {
     static CALLED: Cell<Option<&'static Function>> = const { Cell::new(None) };
 }
 
-/// The next call meets a taken lock.
+/// Makes the next call find its lock held.
 pub fn conflict_next_call() {
     TAKEN.set(true);
 }
@@ -167,7 +166,7 @@ impl Arguments {
     }
 }
 
-/// A run, and what is told of it.
+/// One run of a job: its arguments, its state values and its report.
 #[derive(Clone, Default)]
 pub struct JobRun(Arc<Inner>);
 
@@ -179,7 +178,7 @@ struct Inner {
 }
 
 impl JobRun {
-    /// With these arguments, and no states.
+    /// Creates a run from JSON arguments, without state values.
     pub fn of(arguments: &str) -> JobRun {
         let arguments = serde_json::from_str(arguments).expect("the arguments are JSON");
         JobRun(Arc::new(Inner {
@@ -187,13 +186,13 @@ impl JobRun {
             ..Inner::default()
         }))
     }
-    /// And this state.
+    /// Adds a state value.
     pub fn with_state<T: Any + Send + Sync>(mut self, value: T) -> JobRun {
         let inner = Arc::get_mut(&mut self.0).expect("nobody runs it yet");
         inner.states.insert(TypeId::of::<T>(), Box::new(value));
         self
     }
-    /// What was told.
+    /// The result that the expansion reported.
     pub fn report(&self) -> String {
         self.0.report.lock().expect("nobody panicked").clone()
     }
@@ -216,7 +215,7 @@ impl JobRun {
 
 pub struct ReturnsLater<R>(fn() -> R);
 
-/// What a job gives back.
+/// A return type that can represent an enqueued job.
 pub trait Queueable {
     fn queued() -> Self;
 }
@@ -234,7 +233,7 @@ pub const fn returns_or_queues<R: Queueable>() -> ReturnsLater<R> {
 pub enum Entered<R> {
     Held,
     Taken,
-    #[allow(dead_code)] // what is over is the real one's to say
+    #[allow(dead_code)] // only the real runtime constructs it
     Over(Box<Ended<R>>),
 }
 

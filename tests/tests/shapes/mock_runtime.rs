@@ -1,7 +1,7 @@
 //! A runtime without locks, for `crate = crate::mock_runtime`. It records the expansion's calls and
 //! when the lock would be released.
 
-#![allow(unreachable_pub, missing_docs)] // it stands where a public crate would
+#![allow(unreachable_pub, missing_docs)] // it stands in for a public crate
 
 use std::cell::RefCell;
 use std::fmt;
@@ -12,27 +12,27 @@ thread_local! {
     static HELD: RefCell<usize> = const { RefCell::new(0) };
 }
 
-/// Something happened, in this thread.
+/// Records an event for this thread.
 pub fn note(event: impl Into<String>) {
     EVENTS.with_borrow_mut(|events| events.push(event.into()));
 }
 
-/// What happened since the last call, in one line.
+/// Takes this thread's events, joined by spaces.
 pub fn events() -> String {
     EVENTS.take().join(" ")
 }
 
-/// Something, while a body is being polled.
+/// Returns `Some` while a body is being polled.
 pub fn current() -> Option<()> {
     HELD.with_borrow(|held| *held > 0).then_some(())
 }
 
-/// The next body that pends is aborted as if its lease were lost.
+/// Aborts the next body that returns `Pending`, as if its lease were lost.
 pub fn lose_next_lease() {
     LOSE.set(true);
 }
 
-/// Writes its name down when it is dropped.
+/// Records its name as an event when it is dropped.
 #[derive(Debug)]
 pub struct Noted(pub &'static str);
 
@@ -48,14 +48,14 @@ impl fmt::Display for Noted {
     }
 }
 
-/// The error of the double.
+/// Stands in for `LockError`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused;
 
 /// Why a lease was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LostReason {
-    /// Somebody else has it.
+    /// Another holder has the lock.
     Taken,
 }
 
@@ -181,7 +181,7 @@ pub mod __private {
     /// Unlocks when it is dropped or ended, whichever is first.
     pub struct Call<R> {
         locked: bool,
-        /// Until it is asked for.
+        /// The key under construction, until the lock is requested.
         key: Option<String>,
         returns: PhantomData<fn() -> R>,
     }
@@ -301,12 +301,12 @@ pub mod __private {
         static SPECS: std::cell::RefCell<Vec<String>> = const { std::cell::RefCell::new(Vec::new()) };
     }
 
-    /// The keys since the last call.
+    /// Takes the keys that were requested on this thread.
     pub fn keys() -> Vec<String> {
         KEYS.take()
     }
 
-    /// The specs since the last call.
+    /// Takes the options of the calls on this thread.
     pub fn specs() -> Vec<String> {
         SPECS.take()
     }

@@ -5,7 +5,7 @@ use crate::mock_runtime::{Refused, events};
 use crate::run;
 use lock_runtime::distributed_lock;
 
-/// The spec of the one call in `future`, with everything that is not set left out.
+/// Returns the options that the only call in `future` has set.
 fn spec(future: impl Future<Output = Result<(), Refused>>) -> String {
     specs();
     run(future).unwrap();

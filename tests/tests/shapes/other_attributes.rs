@@ -1,11 +1,11 @@
-//! `#[distributed_lock]` above other attributes: they see the function as if they stood alone.
+//! An attribute below `#[distributed_lock]` works as it would without it.
 
 use crate::mock_runtime::{Noted, Refused, events};
 use crate::run;
 use lock_runtime::{LockError, distributed_lock};
 use tracing::instrument;
 
-/// As the extractors of web frameworks; without `Debug`.
+/// Like an extractor of a web framework. It does not implement `Debug`.
 struct Path<T>(T);
 
 struct State {
@@ -47,7 +47,7 @@ fn other_attributes_see_pattern_bindings() {
     let call = unnamed_parameters(Path(0), (2, Path(0)), state());
     assert_eq!(run(call).unwrap(), 2);
     assert_eq!(run(rest_pattern(Path(state()))).unwrap(), 3);
-    // The manager is installed by now.
+    // `run` has installed the manager that this function needs.
     assert_eq!(made_synchronous().unwrap(), 1);
 }
 
@@ -56,7 +56,7 @@ fn parameters_drop_before_release_under_instrument() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[instrument(skip_all)]
     async fn locked(a: Noted, _: Noted, (b, _): (Noted, Noted), Path(c): Path<Noted>) -> Result<(), Refused> {
-        // In another order than they are declared in.
+        // The body uses them in another order than their declaration.
         let _ = (&b, &a, &c);
         Ok(())
     }

@@ -10,7 +10,7 @@ use lock_tests::traces::{Traced, Traces};
 use std::any::TypeId;
 use std::time::Duration;
 
-/// What is told of a run of the function that was called last.
+/// Runs the function that was called last as a job, and returns its report.
 fn report(job_run: JobRun) -> String {
     let running = (called().run)(job_run.clone());
     run(running);
@@ -131,7 +131,7 @@ fn compensation_gets_state_values_and_arguments() {
     assert_eq!(events(), "2 UNLOCK lent 2 Taken");
 }
 
-/// Stored as nothing.
+/// A [`Noted`] that serializes as `null`.
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(from = "()", into = "()")]
 struct Dropped(#[allow(dead_code)] Noted);

@@ -7,7 +7,7 @@ use tokio::sync::Barrier;
 #[distributed_lock(key = "page:<id>", shared)]
 async fn read(id: u32, together: &Barrier) -> Result<(), LockError> {
     together.wait().await;
-    // The others see this lock while they try theirs.
+    // The lock stays held until the writer has tried to acquire it.
     together.wait().await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::run;
 use lock_runtime::{Key, LockError, LockManager, LostReason, distributed_lock};
 
-/// The keys of the lease around the caller.
+/// The keys of the current lease.
 fn held() -> Vec<String> {
     let lease = lock_runtime::current().expect("a lock is held");
     lease.keys().iter().map(|key| key.as_str().to_owned()).collect()
