@@ -81,7 +81,7 @@ mod tests {
     use super::revokes_live_leases;
 
     #[test]
-    fn only_versions_before_the_fix_revoke_live_leases() {
+    fn only_unfixed_etcd_versions_revoke_live_leases() {
         assert_eq!(["3.3.27", "3.4.30", "3.5.12"].map(revokes_live_leases), [true; 3]);
         assert_eq!(
             ["3.4.31", "3.5.13", "3.6.0-rc.1", ""].map(revokes_live_leases),

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn every_option_is_read() {
+    fn every_option_is_parsed() {
         let args = good(quote! {
             key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
             fingerprint = body, delay = "4s", attempts = 5,
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metavariable_is_parsed_like_its_value() {
+    fn metavariable_is_parsed_like_its_value() {
         let key = grouped(quote!("k"));
         let ttl = grouped(grouped(quote!("10s")));
         let renew = grouped(quote!(false));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_may_be_an_expression() {
+    fn duration_may_be_expression() {
         let args = good(quote!(
             ttl = settings.ttl,
             wait = WAIT,
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_string_literal_is_a_template() {
+    fn only_string_literal_is_template() {
         for tokens in [
             quote!(("k")),
             quote!(concat!("a", "b")),
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_has_templates_and_expressions() {
+    fn key_list_accepts_templates_and_expressions() {
         let second = grouped(quote!("b"));
         let args = good(quote!(key = ["a", #second, name.clone(),]));
         assert!(matches!(
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_element_of_a_list_is_an_error() {
+    fn each_invalid_list_element_is_reported() {
         let (args, messages) = read(quote!(key = ["a", 7, ["b"], true]));
         assert_eq!(messages.len(), 3, "{messages:?}");
         assert!(messages[0].contains("`7` is not a key"), "{messages:?}");
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_does_not_hide_the_next_one() {
+    fn parsing_continues_after_error() {
         let (args, messages) = read(quote! {
             key = order:<id>, tll = [1, 2], ttl("1s"), 7, "text", wait, on_conflict = "x", ttl = "2s" renew = "1s", reentrant = 1,
             on_lost = , backoff == "x", max_hold = "1h"
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_with_a_wrong_value_counts_as_given() {
+    fn option_with_invalid_value_counts_as_given() {
         let (args, messages) = read(quote!(key = 7, ttl = "soon"));
         assert!(args.keys.is_empty() && args.ttl.is_none());
         assert!(args.has("key") && args.has("ttl") && !args.has("renew"));
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_two_equal_options_is_used() {
+    fn repeated_option_is_reported_and_first_value_kept() {
         let (args, messages) = read(quote!(ttl = "1s", ttl = "2s"));
         assert_eq!(constant(args.ttl), Duration::from_secs(1));
         assert_eq!(messages, ["`ttl` is given twice: write it once"]);
@@ -449,12 +449,12 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_without_options_is_parsed() {
+    fn empty_attribute_is_parsed() {
         assert!(good(quote!()).written.is_empty());
     }
 
     #[test]
-    fn a_comma_without_an_option_is_an_error() {
+    fn stray_comma_is_rejected() {
         assert_eq!(read(quote!(,)).1.len(), 1);
         assert_eq!(read(quote!(reentrant,,)).1.len(), 1);
     }
@@ -472,19 +472,19 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_value_is_an_error_at_the_end_and_before_a_comma() {
+    fn missing_value_is_rejected_at_end_and_before_comma() {
         says(quote!(ttl =), "expected a value after `ttl =`");
         says(quote!(ttl = , reentrant), "expected a value after `ttl =`");
     }
 
     #[test]
-    fn only_the_error_for_a_key_mentions_quotes() {
+    fn only_key_error_suggests_quotes() {
         says(quote!(key = order:<id>), "a template needs quotes");
         assert!(!message(quote!(ttl = "1s" "2s")).contains("a template needs quotes"));
     }
 
     #[test]
-    fn the_error_for_a_duration_without_quotes_shows_it_with_quotes() {
+    fn unquoted_duration_error_shows_quoted_form() {
         says(quote!(ttl = 5s), "a duration, written as a string: `ttl = \"5s\"`");
         says(quote!(ttl = 7), "`ttl = \"10s\"`");
         says(
@@ -501,14 +501,14 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_has_no_value_or_is_true_or_false() {
+    fn flag_accepts_no_value_true_or_false() {
         assert!(value(good(quote!(reentrant = true)).reentrant));
         assert!(!value(good(quote!(reentrant = false)).reentrant));
         says(quote!(reentrant = "yes"), "`reentrant` alone");
     }
 
     #[test]
-    fn permits_are_a_number_of_at_least_one_or_an_expression() {
+    fn permits_accepts_positive_number_or_expression() {
         says(quote!(permits), "how many callers may hold the lock at the same time");
         says(quote!(permits = -1), "needs a number of at least 1");
         says(quote!(permits = 0), "write at least `permits = 1`");
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_is_cached_for_a_duration_above_zero() {
+    fn once_requires_positive_duration() {
         says(quote!(once), "`once = \"24h\"`");
         says(quote!(once = true), "`once = \"24h\"`");
         says(quote!(once = "0s"), "is zero");
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compensation_is_a_call_without_await() {
+    fn compensate_requires_call_without_await() {
         assert!(matches!(
             value(good(quote!(compensate = self.undo())).compensate),
             Expr::MethodCall(_)
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_is_a_plain_path() {
+    fn crate_requires_plain_path() {
         says(quote!(crate = <A as B>::c), "write the path");
         says(quote!(crate = a::<u8>::b), "write the path");
         says(

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn correct_options_have_no_error() {
+    fn valid_options_are_accepted() {
         for tokens in [
             quote!(key = "k:<id>/<type>|<r#type>"),
             quote!(key = "k", ttl = "100ms", renew = "50ms", max_hold = "100ms"),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_contradict_each_other_are_errors() {
+    fn contradictory_options_are_rejected() {
         one(&options(quote!()), "`key` is missing");
         one(&options(quote!(key = "k", ttl = "99ms")), "at least \"100ms\"");
         one(
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_exclude_each_other_are_errors() {
+    fn mutually_exclusive_options_are_rejected() {
         for (tokens, expected) in [
             (quote!(key = "k", shared, permits = 2), "any number of holders"),
             (quote!(key = "k", shared, permits = MAX), "any number of holders"),
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_of_a_list_is_checked_by_itself() {
+    fn each_key_of_list_is_checked() {
         let messages = options(quote!(key = ["a:<idd>", "b:{id}", "", "<id><type>", "c", "c"]));
         let expected = [
             "did you mean `id`",
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_name_parameters() {
+    fn placeholders_must_name_parameters() {
         one(
             &options(quote!(key = "k:<idd>")),
             "did you mean `id`? The function has `id` and `type`",
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn functions_that_cannot_be_locked() {
+    fn unsupported_signatures_are_rejected() {
         one(
             &function(quote!(
                 fn ship() -> R {
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compensation_cannot_use_a_parameter_that_is_borrowed_mutably() {
+    fn compensation_cannot_use_mutably_borrowed_parameter() {
         let exclusive = quote!(
             async fn ship(a: &mut u8, b: (&mut u8), c: &u8, d: u8) -> R {
                 body
@@ -609,7 +609,7 @@ mod tests {
 
     /// Other errors in such a function are not reported.
     #[test]
-    fn a_function_that_cannot_have_a_lock_causes_one_error() {
+    fn const_or_variadic_function_causes_only_one_error() {
         one(
             &function(quote!(
                 const async fn ship() {}
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tuple_with_elements_is_accepted_as_return_type() {
+    fn non_empty_tuple_return_type_is_accepted() {
         assert!(
             function(quote!(
                 async fn ship() -> (A, B) {}
@@ -635,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_in_braces_is_an_error() {
+    fn parameter_in_braces_is_rejected() {
         for (key, written, suggestion) in [
             ("order:{id}", "`{id}`", "write `<id>`"),
             ("order:${id}", "`${id}`", "write `<id>`"),

@@ -78,14 +78,14 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_an_error() {
+    fn zero_is_rejected() {
         for text in ["0s", "0ms", "0", "0h 0m"] {
             assert!(parse(text).unwrap_err().contains("is zero"), "{text}");
         }
     }
 
     #[test]
-    fn a_duration_above_a_hundred_years_is_an_error() {
+    fn duration_above_100_years_is_rejected() {
         for text in [
             "101years",
             "99999999999years",
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_message_says_what_to_write() {
+    fn each_error_says_what_to_write() {
         for text in ["", "  ", "soon", "10", "-1s", "10 apples", "s10", "1..2"] {
             let message = parse(text).unwrap_err();
             assert!(
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_message_names_the_wrong_part() {
+    fn error_names_invalid_part() {
         let message = |text| parse(text).unwrap_err();
         assert!(message("").contains("is empty"), "{}", message(""));
         assert!(message("10").contains("`10` lacks a unit of time"), "{}", message("10"));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_has_two_bounds_in_order() {
+    fn range_requires_two_ordered_bounds() {
         assert_eq!(
             parse_range("20ms..500ms"),
             Ok((Duration::from_millis(20), Duration::from_millis(500)))
@@ -148,13 +148,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_displayed_duration_can_be_parsed_again(nanos in 1..=3_155_760_000_000_000_000_u64) {
+        fn displayed_duration_round_trips(nanos in 1..=3_155_760_000_000_000_000_u64) {
             let duration = Duration::from_nanos(nanos);
             prop_assert_eq!(parse(&display(duration)), Ok(duration));
         }
 
         #[test]
-        fn no_text_panics(text in ".*") {
+        fn parser_never_panics(text in ".*") {
             let _ = parse(&text);
             let _ = parse_range(&text);
         }

@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_that_are_dropped_without_finish_panic() {
+    fn dropping_errors_without_finish_panics() {
         let dropped = std::panic::catch_unwind(|| drop(Errors::new()));
         assert!(dropped.is_err());
     }
 
     #[test]
-    fn each_error_becomes_a_compile_error() {
+    fn each_error_becomes_compile_error() {
         let mut errors = Errors::new();
         errors.at(Span::call_site(), "first");
         errors.at(Span::call_site(), "second");

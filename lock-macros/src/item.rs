@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn items_that_are_no_functions() {
+    fn non_function_item_is_rejected_by_kind() {
         for (item, name) in [
             (
                 quote!(
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_fits_the_kind_of_item() {
+    fn hint_depends_on_item_kind() {
         one(&function(quote!(impl A {})), "on each `async fn` in it");
         one(
             &function(quote!(
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_function_is_not_reported_as_another_item() {
+    fn incomplete_function_is_not_reported_as_other_item() {
         for item in [quote!(async fn), quote!(pub fn), quote!(unsafe fn ship()->)] {
             let messages = function(item);
             assert!(
@@ -330,7 +330,7 @@ mod tests {
 
     /// `macro_rules!` passes `$item:item` and `$body:block` in groups without delimiters.
     #[test]
-    fn a_function_and_a_body_may_come_from_another_macro() {
+    fn function_and_body_may_come_from_metavariables() {
         let in_group = |tokens| Group::new(Delimiter::None, tokens);
         let body = in_group(quote!({ Ok(()) }));
         let item = in_group(quote!(async fn ship() -> R #body));

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_an_error_and_the_function_stays() {
+    fn panic_becomes_compile_error_and_keeps_function() {
         let item = quote!(
             async fn ship() {}
         );
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_panic_the_tokens_are_unchanged() {
+    fn tokens_are_unchanged_without_panic() {
         let tokens = guarded(
             quote!(
                 fn f() {}

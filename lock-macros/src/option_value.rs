@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_and_results_need_their_features() {
+    fn queue_and_once_require_their_features() {
         for (what, feature) in [("\"queue\"", "queue"), ("once", "once")] {
             let refused = needs_feature(what, feature, false).unwrap_err();
             assert!(

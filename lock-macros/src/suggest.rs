@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_a_typing_error_is_found() {
+    fn misspelled_name_is_suggested() {
         let options = ["key", "ttl", "on_conflict", "max_hold"];
         assert_eq!(nearest("tll", options), Some("ttl"));
         assert_eq!(nearest("on_conflit", options), Some("on_conflict"));
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_different_word_finds_nothing() {
+    fn unrelated_word_gets_no_suggestion() {
         assert_eq!(nearest("delay", ["key", "ttl", "wait"]), None);
         assert_eq!(nearest("a", ["b", "c"]), None);
     }

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn accesses_follow_the_root() {
+    fn placeholder_parses_fields_indexes_and_methods() {
         let order = placeholder("order.lines.0.first().r#type");
         assert_eq!(order.root, "order");
         assert_eq!(
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn other_expressions_are_not_accepted_as_placeholders() {
+    fn placeholder_rejects_other_expressions() {
         for text in [
             "",
             " ",
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_need_a_separator_between_them() {
+    fn adjacent_placeholders_need_separator() {
         for separator in SEPARATORS {
             assert!(parse(&format!("<a>{separator}<b>")).is_ok());
             assert!(parse(&format!("<a>x{separator}x<b>")).is_ok());
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_is_longer_than_a_key_is_an_error() {
+    fn template_longer_than_key_limit_is_rejected() {
         assert!(parse(&"x".repeat(MAX_KEY_BYTES)).is_ok());
         assert!(problems(&"x".repeat(MAX_KEY_BYTES + 1))[0].contains("1025 bytes"));
         assert!(
@@ -337,23 +337,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in ".*") {
+        fn parser_never_panics(text in ".*") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn no_text_with_brackets_panics(text in "[<>a-z0-9.()#_:/ -]{0,40}") {
+        fn parser_never_panics_on_brackets(text in "[<>a-z0-9.()#_:/ -]{0,40}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn every_text_can_be_written_as_a_literal(text in ".{1,100}") {
+        fn any_text_can_be_escaped_as_literal(text in ".{1,100}") {
             let written = text.replace('<', "<<").replace('>', ">>");
             prop_assert_eq!(parse(&written), Ok(vec![Part::Literal(text)]));
         }
 
         #[test]
-        fn every_path_is_parsed_as_it_is_written(
+        fn any_access_path_is_parsed_as_written(
             root in "[a-z][a-z0-9]{3,8}x",
             accesses in prop::collection::vec(
                 prop_oneof![
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_shows_the_text_that_is_no_name() {
+    fn error_shows_invalid_name() {
         for (text, expected) in [
             ("<a..b>", "has a part without a name"),
             ("<a.>", "has a part without a name"),

@@ -530,14 +530,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_conflict_shows_how_long_the_call_waited_unless_it_did_not() {
+    fn conflict_shows_wait_time_only_after_waiting() {
         let text = |waited| LockError::held_by(&Key::from("a").into(), waited, None).to_string();
         assert!(text(Duration::from_micros(900)).contains("another caller; retry"));
         assert!(text(Duration::from_micros(40_900)).contains("another caller (waited 40ms); retry"));
     }
 
     #[test]
-    fn an_error_stays_small_because_every_call_returns_one() {
+    fn error_is_at_most_80_bytes() {
         assert!(size_of::<LockError>() <= 80, "{}", size_of::<LockError>());
     }
 }

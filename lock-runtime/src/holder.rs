@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_value_names_token_owner_function_and_time() {
+    fn stored_value_has_token_owner_function_and_time() {
         let value = crate::backend::OwnerToken::for_test(7, "web 1").text();
         let holder = holder(&value);
         assert_eq!(holder.token(), Uuid::from_u128(7).to_string());
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_says_if_the_lock_is_a_semaphore() {
+    fn holder_description_mentions_permits_only_for_semaphore() {
         let describe = |mode| {
             let mut value = crate::backend::OwnerToken::for_test(7, "web");
             value.mode = mode;
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_of_another_client_has_no_labels() {
+    fn foreign_value_has_no_labels() {
         for value in ["theirs", "", "{\"password\": \"a b\"}"] {
             let holder = holder(value);
             assert_eq!((holder.token(), holder.owner(), holder.function()), (value, "", ""));

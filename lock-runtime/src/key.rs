@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_key_is_the_only_one_that_two_lists_make_and_it_is_refused() {
+    fn only_colliding_segment_lists_make_invalid_empty_key() {
         let none: [&str; 0] = [];
         assert_eq!(Key::from_segments(none), Key::from_segments([""]));
         assert!(Key::from_segments(none).check().is_err());
@@ -314,20 +314,20 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_key_is_refused() {
+    fn empty_key_is_rejected() {
         let error = Key::new("").unwrap_err();
         assert!(error.to_string().contains("it is empty"), "{error}");
     }
 
     #[test]
-    fn an_error_shows_the_beginning_of_a_long_key() {
+    fn long_key_is_shortened_for_errors() {
         let shown = |length: usize| Key::from("é".repeat(length)).shortened().to_string();
         assert_eq!(shown(80), "é".repeat(80));
         assert_eq!(shown(81), "é".repeat(80) + "…");
     }
 
     #[test]
-    fn a_key_from_a_text_is_not_changed() {
+    fn key_from_string_is_unchanged() {
         let text = String::from("a:%b");
         let key = Key::from(&text);
         assert_eq!(key, Key::from(text.as_str()));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn two_keys_are_equal_in_different_namespaces() {
+    fn key_equality_ignores_namespace() {
         let (mut key, plain) = (Key::from("k"), Key::from("k"));
         for (namespace, name) in [("lock:", "lock:k"), ("", "k"), ("é:", "é:k"), ("lock:", "lock:k")] {
             key.set_namespace(namespace);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_key_is_refused_with_its_length() {
+    fn long_key_is_rejected_with_its_length() {
         let error = Key::new("x".repeat(1_025)).unwrap_err();
         assert!(error.to_string().contains("1025 bytes"), "{error}");
         assert!(Key::new("x".repeat(1_024)).is_ok());

@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_that_is_not_set_has_its_default() {
+    fn unset_options_have_defaults() {
         let resolved = valid(CallOptions::retry());
         assert_eq!(resolved.lease.ttl, Duration::from_secs(30));
         assert_eq!(resolved.wait, waits(SECOND * 35, SECOND * 10));
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_are_set_are_not_changed() {
+    fn set_options_are_unchanged() {
         let options = CallOptions::retry()
             .ttl(SECOND * 2)
             .wait(SECOND * 3)
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn only_retry_waits_for_a_holder_and_a_wait_of_zero_is_none() {
+    fn only_retry_with_nonzero_wait_waits_for_holder() {
         let no_wait = WaitLimits {
             holder: None,
             backend: None,
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_wait_outlasts_the_ttl_of_a_holder_that_was_killed() {
+    fn default_wait_outlasts_ttl_of_killed_holder() {
         let with = |options: &CallOptions, default| {
             ResolvedOptions::new(options, DEFAULT_TTL, default, &Key::from("k"))
                 .unwrap()
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bounds_themselves_are_valid() {
+    fn option_bounds_are_inclusive() {
         let nano = Duration::from_nanos(1);
         valid(CallOptions::fail().ttl(MIN_TTL));
         assert_eq!(invalid_option(CallOptions::fail().ttl(MIN_TTL - nano)), "ttl");
@@ -627,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_of_more_than_a_hundred_years_is_invalid() {
+    fn duration_above_100_years_is_invalid() {
         let long = MAX_DURATION + Duration::from_nanos(1);
         // The value of "100years" in the attribute.
         assert_eq!(MAX_DURATION.as_secs(), 3_155_760_000);

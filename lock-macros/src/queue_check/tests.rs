@@ -40,7 +40,7 @@ fn one(messages: &[String], expected: &str) {
 }
 
 #[test]
-fn correct_parameters_have_no_error() {
+fn valid_parameters_are_accepted() {
     for tokens in [
         quote!(),
         quote!(id: u64, mut note: String, _unused: Vec<u8>, r#type: (u8, Box<[Order]>)),
@@ -55,7 +55,7 @@ fn correct_parameters_have_no_error() {
 }
 
 #[test]
-fn the_plan_has_the_options_and_parameters_as_written() {
+fn plan_keeps_options_and_parameters_as_written() {
     let mut errors = Errors::new();
     let read = args::parse(
         quote!(
@@ -90,7 +90,7 @@ fn the_plan_has_the_options_and_parameters_as_written() {
 }
 
 #[test]
-fn the_defaults_are_a_delay_of_one_second_and_twenty_attempts() {
+fn defaults_are_one_second_delay_and_twenty_attempts() {
     let mut errors = Errors::new();
     let read = args::parse(quote!(key = "k", on_conflict = "queue"), &mut errors);
     let item = item::parse(
@@ -109,7 +109,7 @@ fn the_defaults_are_a_delay_of_one_second_and_twenty_attempts() {
 }
 
 #[test]
-fn other_policies_store_nothing() {
+fn other_policies_have_no_queue_plan() {
     let plain = quote!(
         async fn ship(id: &u64) -> R {}
     );
@@ -135,7 +135,7 @@ fn other_policies_store_nothing() {
 }
 
 #[test]
-fn options_of_other_policies_are_errors() {
+fn invalid_or_misplaced_queue_options_are_rejected() {
     let ship = || {
         quote!(
             async fn ship() -> R {}
@@ -175,7 +175,7 @@ fn options_of_other_policies_are_errors() {
 }
 
 #[test]
-fn a_method_is_an_error() {
+fn method_is_rejected() {
     one(
         &function(quote!(
             async fn ship(&self) -> R {}
@@ -211,7 +211,7 @@ fn a_method_is_an_error() {
 }
 
 #[test]
-fn an_unsafe_function_is_an_error() {
+fn unsafe_function_is_rejected() {
     one(
         &function(quote!(
             async unsafe fn ship() -> R {}
@@ -221,7 +221,7 @@ fn an_unsafe_function_is_an_error() {
 }
 
 #[test]
-fn generic_parameters_are_errors() {
+fn generic_parameters_are_rejected() {
     one(
         &function(quote!(
             async fn ship<T: X>(a: T) -> R {}
@@ -246,7 +246,7 @@ fn generic_parameters_are_errors() {
 }
 
 #[test]
-fn stored_arguments_have_names_and_are_owned() {
+fn job_arguments_must_be_named_and_owned() {
     one(&parameters(quote!((a, b): (u8, u8))), "a pattern is not a name");
     one(&parameters(quote!(ref a: u8)), "a pattern is not a name");
     one(&parameters(quote!(_: u8)), "`_` is not a name");
@@ -268,7 +268,7 @@ fn stored_arguments_have_names_and_are_owned() {
 }
 
 #[test]
-fn a_state_is_a_shared_reference() {
+fn state_must_be_shared_reference() {
     one(&parameters(quote!(#[state] db: Db)), "write `#[state] db: &Db`");
     one(&parameters(quote!(#[state] db: &mut Db)), "write `#[state] db: &Db`");
     one(
@@ -292,7 +292,7 @@ fn a_state_is_a_shared_reference() {
 }
 
 #[test]
-fn unsupported_serde_options_of_a_parameter_are_errors() {
+fn unsupported_serde_options_are_rejected() {
     one(
         &parameters(quote!(#[serde(rename = "b")] a: u8)),
         "`rename` is not supported on a parameter",
@@ -342,7 +342,7 @@ fn all_errors_are_reported_at_once() {
 }
 
 #[test]
-fn a_former_path_is_complete_and_is_written_once() {
+fn former_path_must_be_complete_and_unique() {
     let of = |paths: TokenStream| {
         on(
             quote!(key = "k", on_conflict = "queue", formerly = #paths),

@@ -21,7 +21,7 @@ fn tokens(text: &str) -> TokenStream {
 }
 
 #[test]
-fn plain() {
+fn expands_plain_function() {
     let item = quote! {
         /// Ships.
         #[must_use]
@@ -38,7 +38,7 @@ fn plain() {
 }
 
 #[test]
-fn every_option() {
+fn expands_every_option() {
     let item = quote! {
         async fn ship(&self, id: u64, name: &str) -> Result<impl Debug, ShopError> {
             Ok(id)
@@ -53,7 +53,7 @@ fn every_option() {
 }
 
 #[test]
-fn parameters() {
+fn expands_parameter_patterns() {
     let item = quote! {
         async fn ship(
             mut self,
@@ -76,7 +76,7 @@ fn parameters() {
 }
 
 #[test]
-fn parameters_beside_another_macro() {
+fn expands_parameters_beside_another_macro() {
     let item = quote! {
         #[instrument]
         async fn ship(_: Guard, (a, _): (u8, Guard)) -> Result<(), E> {
@@ -88,7 +88,7 @@ fn parameters_beside_another_macro() {
 }
 
 #[test]
-fn several_keys() {
+fn expands_several_keys() {
     let item = quote! {
         async fn transfer(from: u64, to: &Account) -> Result<(), E> {
             Ok(())
@@ -99,7 +99,7 @@ fn several_keys() {
 }
 
 #[test]
-fn keys_and_permits_at_run_time() {
+fn expands_runtime_keys_and_permits() {
     let item = quote! {
         async fn export(&self, tables: Vec<Key>) -> Result<(), E> {
             Ok(())
@@ -110,20 +110,20 @@ fn keys_and_permits_at_run_time() {
 }
 
 #[test]
-fn a_cached_result() {
+fn expands_once() {
     let item = quote! {
         async fn report(day: Date) -> Result<String, E> {
             Ok(text)
         }
     };
     let text = expanded(quote!(key = "report:<day>", once = "24h"), item.clone());
-    expect_file!["snapshots/a_cached_result.txt"].assert_eq(&text);
+    expect_file!["snapshots/once.txt"].assert_eq(&text);
     let expression = expanded(quote!(key = "report:<day>", once = day.length()), item);
-    expect_file!["snapshots/a_result_cached_for_an_expression.txt"].assert_eq(&expression);
+    expect_file!["snapshots/once_with_expression.txt"].assert_eq(&expression);
 }
 
 #[test]
-fn compensation_of_self_by_value() {
+fn expands_compensation_with_self_by_value() {
     let item = quote! {
         async fn ship(self: Arc<Self>, id: u64) -> Result<(), E> {
             Ok(())
@@ -137,7 +137,7 @@ fn compensation_of_self_by_value() {
 }
 
 #[test]
-fn under_async_trait() {
+fn expands_async_trait_method() {
     // The output of `#[async_trait]` for `async fn ship(&self, id: u64, (a, _): (u8, u8)) ->
     // Result<u8, E> { self.f(id).await }`.
     let item = quote! {
@@ -174,18 +174,18 @@ fn under_async_trait() {
 }
 
 #[test]
-fn a_shape_of_async_trait_that_is_not_known() {
+fn reports_unknown_async_trait_shape() {
     let item = quote! {
         fn ship<'async_trait>() -> BoxFuture<'async_trait, u8> {
             boxed()
         }
     };
     let expanded = expanded(quote!(key = "k"), item);
-    expect_file!["snapshots/a_shape_of_async_trait_that_is_not_known.txt"].assert_eq(&expanded);
+    expect_file!["snapshots/unknown_async_trait_shape.txt"].assert_eq(&expanded);
 }
 
 #[test]
-fn a_queued_job() {
+fn expands_queue_policy() {
     let item = quote! {
         /// Ships.
         pub async fn ship(
@@ -202,23 +202,23 @@ fn a_queued_job() {
         key = "order:<id>", on_conflict = "queue", delay = "250ms", attempts = 3, manager = db.locks,
         compensate = undo(note, &reason), crate = crate::locks,
     };
-    expect_file!["snapshots/a_queued_job.txt"].assert_eq(&expanded(options, item));
+    expect_file!["snapshots/queue_policy.txt"].assert_eq(&expanded(options, item));
 }
 
 #[test]
-fn a_job_without_arguments() {
+fn expands_job_without_arguments() {
     let item = quote!(
         async fn ship() -> Result<(), E> {
             Ok(())
         }
     );
     let options = quote!(key = "order", on_conflict = "queue");
-    expect_file!["snapshots/a_job_without_arguments.txt"].assert_eq(&expanded(options, item));
+    expect_file!["snapshots/job_without_arguments.txt"].assert_eq(&expanded(options, item));
 }
 
 /// The compiler does not know these attributes on parameters, and would report a second error.
 #[test]
-fn state_and_serde_attributes_of_parameters_are_never_emitted() {
+fn state_and_serde_attributes_are_never_emitted() {
     let function = quote!(
         /// Ships.
         async fn ship(#[state] db: &Db, #[serde(default)] #[allow(unused)] id: u64,) -> R {
@@ -261,19 +261,19 @@ fn state_and_serde_attributes_of_parameters_are_never_emitted() {
 }
 
 #[test]
-fn wrong_options() {
+fn reports_invalid_options() {
     let item = quote! {
         #[inline]
         async fn ship(id: u64) -> Result<(), E> {
             Ok(())
         }
     };
-    expect_file!["snapshots/wrong_options.txt"].assert_eq(&expanded(quote!(key = "k:<i>", tll = "1s"), item));
+    expect_file!["snapshots/invalid_options.txt"].assert_eq(&expanded(quote!(key = "k:<i>", tll = "1s"), item));
 }
 
 #[test]
-fn no_function() {
-    expect_file!["snapshots/no_function.txt"].assert_eq(&expanded(
+fn reports_non_function_item() {
+    expect_file!["snapshots/non_function_item.txt"].assert_eq(&expanded(
         quote!(key = "k"),
         quote!(
             pub struct Order;
@@ -282,7 +282,7 @@ fn no_function() {
 }
 
 #[test]
-fn broken_bodies() {
+fn expands_bodies_with_syntax_errors() {
     let mut all = String::new();
     for body in ["if 1", "foo.", "let x ="] {
         let body = tokens(body);
@@ -294,7 +294,7 @@ fn broken_bodies() {
 
 /// The expansion contains the user's tokens once and unchanged.
 #[test]
-fn broken_bodies_stay_as_they_are() {
+fn body_with_syntax_error_is_emitted_unchanged() {
     for body in ["if 1", "foo.", "let x =", "match x { A =>", "fn", "x..", "#[", "'a: "] {
         let Ok(body) = TokenStream::from_str(body) else {
             continue;
@@ -307,7 +307,7 @@ fn broken_bodies_stay_as_they_are() {
 
 /// The function must exist even if it is invalid, so that its callers have no errors.
 #[test]
-fn an_item_with_errors_is_emitted_unchanged() {
+fn invalid_item_is_emitted_unchanged() {
     let items = [
         quote!(
             async fn ship(id: u64) {}

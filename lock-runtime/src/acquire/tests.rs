@@ -80,7 +80,7 @@ async fn call(backend: MockBackend, options: &CallOptions) -> (Result<(), LockEr
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_does_not_wait_retries_transient_failures_for_some_seconds() {
+async fn fail_policy_retries_only_transient_failures_briefly() {
     for failure in [unsent(), unknown()] {
         let backend = MockBackend::default().acquires([(AT_ONCE, failure), (AT_ONCE, Ok(granted()))]);
         let (outcome, _, sent) = call(backend, &CallOptions::fail()).await;
@@ -112,7 +112,7 @@ async fn a_call_that_does_not_wait_retries_transient_failures_for_some_seconds()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_permanent_failure_of_an_acquire_is_not_retried() {
+async fn permanent_failure_is_not_retried() {
     for kind in [BackendErrorKind::Permanent, BackendErrorKind::WrongType] {
         for applied in [Applied::No, Applied::Unknown] {
             for options in [CallOptions::fail(), waiting(LONG)] {
@@ -126,7 +126,7 @@ async fn a_permanent_failure_of_an_acquire_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_on_a_hanging_backend_ends_after_one_timeout_or_its_wait() {
+async fn hung_backend_fails_call_after_timeout_or_wait() {
     let (outcome, took, sent) = call(MockBackend::default(), &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!((took, sent.len()), (ms(4_500), 1));
@@ -136,7 +136,7 @@ async fn a_call_on_a_hanging_backend_ends_after_one_timeout_or_its_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_call_retries_an_unreachable_backend_until_its_wait_is_over() {
+async fn waiter_retries_unreachable_backend_until_wait_ends() {
     let down = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, sent) = call(down, &waiting(ms(2_000))).await;
     assert!(outcome.unwrap_err().is_unavailable());
@@ -149,7 +149,7 @@ async fn a_waiting_call_retries_an_unreachable_backend_until_its_wait_is_over() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn skip_waits_for_an_unavailable_backend_but_not_for_a_holder() {
+async fn skip_waits_for_backend_but_not_for_holder() {
     let restarts =
         |then| MockBackend::default().acquires((0..20).map(|_| (AT_ONCE, unsent())).chain([(AT_ONCE, then)]));
     let (outcome, took, _) = call(restarts(Ok(granted())), &CallOptions::skip()).await;
@@ -164,7 +164,7 @@ async fn skip_waits_for_an_unavailable_backend_but_not_for_a_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_default_wait_is_shorter_for_a_backend_than_for_a_holder() {
+async fn default_wait_is_shorter_for_backend_than_for_holder() {
     let down = || (0..1_000).map(|_| (AT_ONCE, unsent()));
     let (outcome, took, _) = call(MockBackend::default().acquires(down()), &CallOptions::retry()).await;
     assert!(outcome.unwrap_err().is_unavailable());
@@ -184,7 +184,7 @@ async fn the_default_wait_is_shorter_for_a_backend_than_for_a_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_forever_includes_an_unavailable_backend() {
+async fn wait_forever_outlasts_backend_outage() {
     let down_for_long = (0..7_000).map(|_| (AT_ONCE, unsent()));
     for first in [None, Some((AT_ONCE, Ok(BUSY)))] {
         let replies = first
@@ -202,7 +202,7 @@ async fn wait_forever_includes_an_unavailable_backend() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
+async fn waiter_retries_when_holder_ttl_expires() {
     let busy = |left| (AT_ONCE, Ok(Acquired::refused(StoredLock::unknown(Some(ms(left))))));
     let backend = MockBackend::default().acquires([busy(3_000), busy(3_009), busy(100), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();
@@ -213,7 +213,7 @@ async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_ends_on_time() {
+async fn wait_ends_on_time() {
     let busy = MockBackend::default().acquires((0..9).map(|_| (AT_ONCE, Ok(BUSY))));
     let (outcome, took, sent) = call(busy, &waiting(ms(1_200))).await;
     assert!(outcome.unwrap_err().is_conflict());
@@ -221,7 +221,7 @@ async fn a_wait_ends_on_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
+async fn grant_arriving_at_its_deadline_is_not_used() {
     // 100 ms minus the clock drift is 97 ms.
     let options = CallOptions::fail().ttl(ms(100)).never_renew();
     let replies = |after| MockBackend::default().acquires([(ms(after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
@@ -241,7 +241,7 @@ async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
 
 /// A paused process or a blocked executor polls the call long after its grant.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_again() {
+async fn waiter_reacquires_lease_lost_before_poll() {
     let expires = waiting(LONG).ttl(ms(100)).never_renew();
     let cases = [
         ("expired", expires),
@@ -262,7 +262,7 @@ async fn a_waiter_whose_lease_is_lost_before_it_is_polled_acquires_the_lock_agai
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_whose_lease_is_lost_before_it_is_polled_keeps_its_timeout() {
+async fn waiter_keeps_timeout_after_lease_lost_before_poll() {
     let replies = [granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
     let (options, began) = (waiting(ms(300)).ttl(ms(100)).never_renew(), Instant::now());
@@ -274,7 +274,7 @@ async fn a_waiter_whose_lease_is_lost_before_it_is_polled_keeps_its_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_is_polled_long_after_its_timeout_gets_a_last_attempt() {
+async fn waiter_polled_after_timeout_gets_last_attempt() {
     let options = waiting(ms(300)).ttl(ms(100)).never_renew();
     for (unseen, last) in [
         (BUSY, BUSY),
@@ -300,7 +300,7 @@ async fn a_waiter_that_is_polled_long_after_its_timeout_gets_a_last_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
+async fn waiter_that_missed_lease_queues_behind_local_waiters() {
     let grant = |after, fence| (after, Ok(Acquired::granted(Fences::one(Fence::from(fence)))));
     let replies = [grant(AT_ONCE, 1), grant(ms(500), 2), grant(AT_ONCE, 3)];
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
@@ -313,7 +313,7 @@ async fn a_waiter_that_misses_its_lease_goes_behind_the_other_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_misses_its_lease_goes_behind_the_waiters_of_other_processes() {
+async fn waiter_that_missed_lease_queues_behind_other_processes() {
     let replies = [granted(), granted()].map(|reply| (AT_ONCE, Ok(reply)));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let options = waiting(LONG).ttl(ms(100)).never_renew();
@@ -327,7 +327,7 @@ async fn a_waiter_that_misses_its_lease_goes_behind_the_waiters_of_other_process
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
+async fn waiter_gets_no_lease_ended_by_shutdown() {
     let (backend, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
     let options = waiting(LONG);
     let mut call = pin!(acquire(&manager, &options));
@@ -342,7 +342,7 @@ async fn a_waiter_does_not_get_a_lease_that_a_shutdown_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_ends_with_a_split_vote_is_a_conflict_if_the_lock_was_held_meanwhile() {
+async fn final_split_vote_is_conflict_if_lock_was_seen_held() {
     let split = || failed(BackendErrorKind::Split, Applied::Unknown);
     for (first, is_conflict) in [(Ok(BUSY), true), (split(), false)] {
         let replies = std::iter::once(first).chain(std::iter::repeat_with(split).take(100));
@@ -358,7 +358,7 @@ async fn a_wait_that_ends_with_a_split_vote_is_a_conflict_if_the_lock_was_held_m
 }
 
 #[tokio::test(start_paused = true)]
-async fn split_votes_end_the_wait_for_the_backend_but_not_that_for_a_holder() {
+async fn split_votes_are_retried_for_whole_wait() {
     for (options, limit) in [(CallOptions::retry(), 35_000), (CallOptions::skip(), 10_000)] {
         let splits = (0..1_000).map(|_| (AT_ONCE, failed(BackendErrorKind::Split, Applied::Unknown)));
         let (outcome, took, _) = call(MockBackend::default().acquires(splits), &options).await;
@@ -368,7 +368,7 @@ async fn split_votes_end_the_wait_for_the_backend_but_not_that_for_a_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_is_refused_during_a_release_of_its_manager_asks_again_after_it() {
+async fn call_refused_during_local_release_retries_after_it() {
     // It waits for 700 ms, or for two round trips.
     for (latency, release_takes, sent_again) in [(10, 300, 300), (10, 1_000, 710), (400, 2_000, 1_200)] {
         let (backend, manager) = MockBackend::default()
@@ -383,7 +383,7 @@ async fn a_call_that_is_refused_during_a_release_of_its_manager_asks_again_after
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_retry_has_a_new_token() {
+async fn each_retry_uses_new_owner_token() {
     let backend = MockBackend::default().acquires([(AT_ONCE, unknown()), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();
     let handle = acquire(&manager, &CallOptions::fail()).await.unwrap();
@@ -407,7 +407,7 @@ async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseHan
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_ends_a_wait_and_a_request() {
+async fn shutdown_cancels_wait_and_request() {
     let (_, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(BUSY))]).manager();
     let outcome = acquire_during_shutdown(&manager).await;
     assert!(matches!(outcome.map(drop), Err(LockError::ShutDown { key: Some(_) })));
@@ -424,7 +424,7 @@ async fn a_shutdown_ends_a_wait_and_a_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_manager_leaves_no_task_on_the_callers_runtime() {
+async fn dropped_manager_leaves_no_task_on_caller_runtime() {
     let (_, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
     drop(acquire(&manager, &CallOptions::fail()).await.unwrap());
     sleep(LONG).await;

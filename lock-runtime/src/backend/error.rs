@@ -186,7 +186,7 @@ mod tests {
     use crate::background::runtime::BackgroundRuntime;
 
     #[tokio::test(start_paused = true)]
-    async fn a_last_attempt_that_had_no_time_for_its_reply_does_not_hide_the_cause() {
+    async fn truncated_last_attempt_does_not_hide_cause() {
         let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
         // After 3 s a retry has only one second left. After 2 s it has two, and really hangs.
         for (refused_after, reason) in [(3, "read-only"), (2, "no reply")] {

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_release_is_repeated_until_a_reply_or_the_end_of_the_ttl() {
+    async fn release_is_retried_until_reply_or_end_of_ttl() {
         let unsent = || (0, Err(Applied::No));
         let done = (0, Ok(Released::Done));
         for (replies, is_ok, expected) in [
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_repeated_after_a_stop_of_the_runtime() {
+    async fn no_retry_after_runtime_stops() {
         let (runtime, retries) = retries();
         runtime.stop();
         let (sent, send) = server([(0, Err(Applied::No)), (0, Err(Applied::No))]);
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_missing_lock_does_not_count_as_lost_after_a_lost_reply() {
+    async fn missing_lock_after_lost_reply_is_not_reported_lost() {
         for found in [Released::Missing, Released::Taken] {
             for (lost, expected) in [(Applied::Unknown, Released::Unconfirmed), (Applied::No, found)] {
                 let (_runtime, retries) = retries();
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lock_stays_taken_for_the_rest_of_its_time() {
+    async fn retried_release_keeps_lock_taken_only_for_remaining_time() {
         let (_runtime, retries) = retries();
         let (sent, send) = server([(490, Err(Applied::No)), (0, Ok(Released::Done))]);
         retries
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_acquire_that_may_arrive_late_is_released_for_ten_seconds() {
+    async fn possibly_late_acquire_is_released_for_ten_seconds() {
         let behind = |reply: BackendResult<Released>| LateRequest::Before(Box::pin(std::future::ready(reply)));
         for (late, last) in [
             (LateRequest::None, Some(0)),
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_release_of_an_unanswered_acquire_outlasts_the_ttl_only_while_the_server_hangs() {
+    async fn release_retries_outlast_ttl_only_while_server_hangs() {
         let (hangs, refuses) = ((4_000, Err(Applied::No)), (0, Err(Applied::No)));
         // The server resumes after 30 requests, or never.
         for (failure, failures, last_second) in [(hangs, 30, 146..160), (hangs, 999, 295..305), (refuses, 999, 60..62)]
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_last_call_sends_each_release_once_more() {
+    async fn last_call_sends_each_release_once_more() {
         let (_runtime, retries) = retries();
         let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
         retries.give_up(TTL, LateRequest::Possible, send);
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_released_claims_are_cached() {
+    fn recently_released_claims_are_remembered() {
         let (retries, ours) = (ReleaseRetries::default(), Uuid::new_v4());
         let holder = format!("{ours} owner").into_bytes();
         assert!(!retries.is_released(&holder));

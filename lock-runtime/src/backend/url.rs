@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_part_is_named() {
+    fn error_names_invalid_url_part() {
         assert_eq!(part("localhost:6379"), "scheme");
         assert_eq!(part("http://localhost"), "scheme");
         assert_eq!(part("redlock://a:1,,b:2"), "host");
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_scheme_lists_only_the_schemes_that_are_compiled_in() {
+    fn unknown_scheme_error_lists_only_enabled_schemes() {
         let error = open_url("http://localhost", &BackendSettings::default()).err();
         let error = error.expect("the URL is wrong").to_string();
         assert!(error.contains("`memory://`"), "{error}");
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn no_error_shows_the_password() {
+    fn no_error_shows_password() {
         for url in [
             "redis://u:s3cret@localhost:99999",
             "redis://u:s3cret@localhost/x",

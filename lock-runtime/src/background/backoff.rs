@@ -42,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_longest_and_never_end() {
+    fn delays_double_up_to_cap() {
         let first: Vec<_> = doubling_delays().take(7).map(|delay| delay.as_millis()).collect();
         assert_eq!(first, [50, 100, 200, 400, 800, 1_000, 1_000]);
     }
 
     #[test]
-    fn delays_are_random_between_the_bounds() {
+    fn delays_are_random_within_bounds() {
         let (shortest, longest) = (Duration::from_millis(10), Duration::from_millis(30));
         let mut backoff = JitteredBackoff::new(shortest, longest);
         assert_eq!(backoff.next(), shortest);

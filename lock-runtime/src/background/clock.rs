@@ -161,12 +161,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_running_runtime_follows_the_real_clock() {
+    async fn unpaused_runtime_uses_real_clock() {
         assert_eq!(Clock::for_caller(), Clock::Real);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_runtime_is_noticed_before_and_after_it_was_advanced() {
+    async fn paused_runtime_is_detected_before_and_after_advance() {
         assert_eq!(Clock::for_caller(), Clock::Paused);
         let before = Clock::Paused.now();
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -177,7 +177,7 @@ mod tests {
     /// Compares names, because each system has only its own constant.
     #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
     #[test]
-    fn the_lease_clock_is_the_one_that_goes_on_while_the_machine_sleeps() {
+    fn lease_clock_counts_system_sleep() {
         let expected = match std::env::consts::OS {
             "linux" | "android" => "Boottime",
             _ => "Monotonic",
@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn outside_a_runtime_the_clock_is_real() {
+    fn clock_is_real_outside_runtime() {
         assert_eq!(Clock::for_caller(), Clock::Real);
     }
 
     #[test]
-    fn a_clock_that_is_paused_just_now_is_noticed() {
+    fn just_paused_clock_is_detected() {
         for _ in 0..500 {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()

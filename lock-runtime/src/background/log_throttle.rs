@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn events_about_a_lasting_problem_come_at_growing_intervals() {
+    fn lasting_problem_is_logged_at_growing_intervals() {
         let mut throttle = LogThrottle::default();
         assert_eq!(
             lines(0..1_500, &mut throttle),

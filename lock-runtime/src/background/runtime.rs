@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_timeout_leaves_no_timer_entry() {
+    async fn timeout_leaves_no_timer_entry() {
         let runtime = BackgroundRuntime::on_caller_runtime(Handle::current());
         let limit = runtime.clock.now().plus(ms(50));
         let soon = tokio::time::sleep(ms(10));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stopped_runtime_ends_every_timeout() {
+    async fn stopping_runtime_ends_every_timeout() {
         let runtime = BackgroundRuntime::on_caller_runtime(Handle::current());
         let mut waits = pin!(runtime.timeout_at(BootInstant::NEVER, pending::<()>()));
         assert!(futures_util::poll!(&mut waits).is_pending());

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_entry_starts_a_driver_and_so_does_the_first_one_after_its_end() {
+    fn insert_starts_driver_only_if_none_is_running() {
         let timer = Arc::<Timer<u64>>::default();
         assert!(insert(&timer, 1).1);
         assert!(!insert(&timer, 1).1);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_driver_wakes_for_the_earliest_entry_and_never_later_than_planned() {
+    fn driver_wakes_for_earliest_entry_and_never_postpones() {
         let timer = Timer::default();
         assert_eq!(timer.next_wake(at(0)), BootInstant::NEVER);
         let (late, early) = (insert(&timer, 2).0, insert(&timer, 1).0);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_removed_entry_names_no_other_entry() {
+    fn key_of_removed_entry_matches_no_other_entry() {
         let timer = Timer::default();
         let removed = insert(&timer, 1).0;
         assert_eq!(timer.remove(removed), Some(1));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_entries_wake_the_driver_once() {
+    fn short_lived_entries_wake_driver_once() {
         let timer = Timer::default();
         for round in 0..100 {
             let (key, _) = insert(&timer, 1);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_due_once_and_stays() {
+    fn entry_is_due_once_and_stays_registered() {
         let timer = Timer::default();
         let (key, _) = insert(&timer, 1);
         assert!(timer.take_due(at(0)).is_empty());
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_due_in_the_order_of_their_times() {
+    fn entries_are_due_in_time_order() {
         let timer = Timer::default();
         for seconds in [3, 1, 4, 2, 4] {
             insert(&timer, seconds);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_earlier_entry_notifies_the_driver() {
+    fn only_earlier_entry_notifies_driver() {
         let timer = Timer::default();
         assert!(insert(&timer, 4).1 && has_changed(&timer), "it slept for ever");
         timer.next_wake(at(0));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_timer_notifies_its_driver() {
+    fn stopping_timer_notifies_driver() {
         let timer = Timer::<u64>::default();
         assert!(!timer.is_stopped());
         timer.stop();

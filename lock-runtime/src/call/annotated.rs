@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_conflict_is_skipped_only_under_the_policy_skip() {
+    async fn conflict_is_skipped_only_under_skip_policy() {
         let locks = LockManager::in_memory();
         let guard = locks.lock("k").acquire().await.unwrap();
         let failed: Result<(), LockError> = run_call(&FAIL, returns(), &locks, "k", Ok(())).await;
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_without_a_key_or_a_manager_is_refused() {
+    async fn call_without_key_or_manager_is_rejected() {
         let mut call = Call::<Result<(), LockError>>::new(&FAIL, returns());
         let body = pin!(async { Ok(()) });
         let outcome = call.run(body).await;
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_waits_for_the_release_unless_the_lease_has_expired() {
+    async fn call_awaits_release_unless_lease_has_expired() {
         for (ttl, waited) in [(Duration::from_secs(60), 1_300), (ms(500), 493)] {
             let (_, manager) = MockBackend::default()
                 .releases([(ms(300), Ok(Released::Done))])

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_from_an_expression_is_not_changed() {
+    fn key_from_expression_is_unchanged() {
         assert_eq!(key("a:b").as_str(), "a:b");
         assert_eq!(key(String::from("c")), Key::from("c"));
     }

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_is_logged_and_then_one_warning_in_each_interval_with_a_count_of_the_rest() {
+    async fn warnings_after_burst_are_throttled_and_counted() {
         let warnings = Warnings::default();
         let logged = |kind| (0..10).filter_map(|_| warnings.admit(kind)).collect::<Vec<_>>();
         assert_eq!(logged(Warning::LeaseLost), [0, 0, 0]);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_in_utc_unless_the_expression_names_a_time_zone() {
+    fn times_are_utc_unless_expression_names_time_zone() {
         let friday = "2027-01-01T00:00:00Z";
         assert_eq!(planned("0 6 * * MON-FRI", friday, 2), ["01-01 06:00", "01-04 06:00"]);
         assert_eq!(planned("CRON_TZ=Asia/Tokyo 0 30 6 * * MON", friday, 1), ["01-03 21:30"]);
@@ -134,7 +134,7 @@ mod tests {
 
     /// In Berlin, 02:00 to 03:00 does not occur on 2027-03-28.
     #[test]
-    fn a_time_that_does_not_occur_runs_right_after_the_gap() {
+    fn time_skipped_by_dst_runs_right_after_gap() {
         let planned = |fields| planned(&format!("CRON_TZ=Europe/Berlin {fields}"), "2027-03-28T00:00:00Z", 3);
         assert_eq!(planned("30 2 * * *"), ["03-28 01:00", "03-29 00:30", "03-30 00:30"]);
         assert_eq!(planned("30 2,14 * * *"), ["03-28 01:00", "03-28 12:30", "03-29 00:30"]);
@@ -143,7 +143,7 @@ mod tests {
 
     /// In Berlin, 02:00 to 03:00 occurs twice on 2027-10-31.
     #[test]
-    fn a_time_that_occurs_twice_runs_once() {
+    fn time_repeated_by_dst_runs_once() {
         let planned = |fields| planned(&format!("CRON_TZ=Europe/Berlin {fields}"), "2027-10-30T23:45:00Z", 3);
         assert_eq!(planned("30 2 * * *"), ["10-31 00:30", "11-01 01:30", "11-02 01:30"]);
         assert_eq!(planned("*/30 * * * *"), ["10-31 00:00", "10-31 00:30", "10-31 02:00"]);

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_read_by_their_names() {
+    fn arguments_are_read_by_name() {
         const ID: Parameter<u64> = parameter("id");
         const NOTE: Parameter<Option<String>> = parameter("note");
         let Ok(arguments) = Arguments::new().with(&ID, &7).with(&NOTE, &None).0 else {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_and_defaults_apply_to_calls_of_another_version() {
+    fn aliases_and_defaults_apply_to_jobs_of_other_version() {
         const ID: Parameter<u64> = parameter("id").aliases(&["order", "number"]);
         const COPIES: Parameter<u32> = parameter("copies").default(|| 3);
         const NOTE: Parameter<Option<String>> = parameter("note");
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_wrong_argument_is_an_error_with_its_name() {
+    fn error_names_missing_or_invalid_argument() {
         const ID: Parameter<u64> = parameter("id");
         let reason = |json| ID.read(&stored(json)).unwrap_err().reason;
         assert!(reason("{}").contains("`id` is missing"), "{}", reason("{}"));

@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::needless_borrow, reason = "as the expansion writes it for all types")]
-    fn an_error_is_shown_as_well_as_its_type_can() {
+    fn error_text_uses_best_available_trait() {
         #[derive(Debug)]
         struct OnlyDebug;
         struct Nothing;

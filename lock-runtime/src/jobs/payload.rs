@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decoded_call_equals_the_encoded_one() {
+    fn payload_round_trips() {
         let payload = Payload {
             function: "shop::ship".to_owned(),
             arguments: Stored(serde_json::from_str(r#"{"id": 42}"#).unwrap()),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_encoded_as_documented() {
+    fn payload_is_encoded_as_documented() {
         let payload = Payload {
             function: "shop::ship".to_owned(),
             arguments: Stored::default(),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_cannot_be_decoded_has_a_reason() {
+    fn undecodable_payload_reports_reason() {
         let reason = |text: &str| match Payload::decode(text).err().unwrap() {
             Undecodable::Newer(reason) | Undecodable::Broken(reason) => reason,
         };

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_function_is_found_by_its_path() {
+    fn function_is_found_by_current_and_former_paths() {
         let functions = Functions::of([&SHIP].into_iter()).ok().unwrap();
         assert!(functions.get("shop::ship").is_some());
         assert!(functions.get("shop::bill").is_none());
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn functions_with_the_same_path_or_state_type_are_refused() {
+    fn duplicate_path_or_state_type_is_rejected() {
         assert!(refusal(&[&SHIP, &TWIN]).contains("have the path `shop::ship`"));
         assert!(refusal(&[&ALIASED]).contains("two `#[state]` parameters of the type `u8`"));
         for rivals in [[&RENAMED, &SHIP], [&SHIP, &RENAMED]] {
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_present_path_is_refused_in_formerly() {
+    fn current_path_in_formerly_is_rejected() {
         let formerly = |paths| Function::new("shop::ship", Duration::ZERO, 1, &[], nothing).formerly(paths);
         formerly(&["shop::shi", "shop::shipp", "shop::sh1p"]);
         // In the expansion this is a constant, so the panic is a compile error.

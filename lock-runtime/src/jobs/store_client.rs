@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_that_is_retried_in_the_background_does_not_keep_the_thread_alive() {
+    async fn background_retry_does_not_keep_thread_alive() {
         let client = JobStoreClient::new(&LockManager::in_memory(), None).unwrap();
         let (attempt, mut attempts) = tokio::sync::mpsc::unbounded_channel();
         client.request_in_background(

@@ -63,7 +63,7 @@ async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>
 }
 
 #[tokio::test]
-async fn calls_that_meet_a_taken_lock_run_later_in_their_order() {
+async fn calls_on_held_lock_run_later_in_order() {
     let locks = LockManager::in_memory();
     let log = Log::default();
     assert_eq!(ship(&locks, &log, 0).await.unwrap(), Outcome::Done(()));
@@ -95,7 +95,7 @@ async fn calls_that_meet_a_taken_lock_run_later_in_their_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_does_not_poll_for_a_lock_that_stays_taken() {
+async fn worker_does_not_poll_for_held_lock() {
     static POLLS: AtomicU32 = AtomicU32::new(0);
     let locks = LockManager::in_memory();
     let log = Log::default();

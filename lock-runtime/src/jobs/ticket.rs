@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_survives_its_text_and_its_json() {
+    fn ticket_round_trips_through_string_and_json() {
         let ticket = Ticket::random();
         assert_eq!(ticket.to_string().parse::<Ticket>().unwrap(), ticket);
         let json = serde_json::to_string(&ticket).unwrap();

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_owner_releases_the_lease() {
+    async fn last_handle_releases_lease() {
         let (backend, first) = held(&CallOptions::fail());
         let reentered = first.clone();
         drop(first);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hold_at_least_keeps_the_lock_taken_for_the_rest_of_its_time() {
+    async fn hold_at_least_keeps_lock_taken_for_remaining_time() {
         let (backend, handle) = held(&CallOptions::fail().hold_at_least(ms(500)));
         handle.inner().mark_used();
         sleep(ms(200)).await;

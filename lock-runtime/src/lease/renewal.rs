@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_possible_data_loss_renews_all_leases_at_once_in_batches() {
+    async fn possible_data_loss_renews_all_leases_in_batches() {
         for (leases, requests) in [
             (1, vec![1]),
             (250, vec![250]),
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_possible_data_loss_renews_no_lease_that_is_never_renewed() {
+    async fn possible_data_loss_skips_never_renewed_lease() {
         assert_eq!(
             renewals_after_data_loss(&[long_options().never_renew(), long_options()]).await,
             [(1, UNTIL_DEADLINE)]
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_short_lease_does_not_shorten_the_timeout_of_a_long_one() {
+    async fn short_lease_does_not_shorten_timeout_of_long_lease() {
         let options = [
             long_options(),
             CallOptions::fail().ttl(ms(300)),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_is_renewed_again_and_again_until_its_end() {
+    async fn lease_is_renewed_until_release() {
         let (backend, manager) = MockBackend::default().manager();
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 3).renew_every(SECOND));
         sleep(SECOND * 10).await;
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn renewals_go_on_after_a_panic() {
+    async fn renewals_continue_after_panic() {
         let (backend, manager) = MockBackend::default().manager();
         backend.panics.store(2, std::sync::atomic::Ordering::Relaxed);
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND));
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_lease_replaces_a_driver_that_ended_with_its_runtime() {
+    async fn next_lease_replaces_aborted_driver() {
         let (_, manager) = MockBackend::default().manager();
         let timer = Arc::<LeaseTimer>::default();
         assert!(timer.insert(&unwatched(&manager, &long_options())));
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_is_not_renewed_is_lost_at_its_deadline_without_a_call() {
+    async fn unrenewed_lease_is_lost_at_its_deadline() {
         let (_, manager) = MockBackend::default().manager();
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND).never_renew());
         let began = Instant::now();
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_renewal_confirmed_after_the_release_is_undone_with_hold_at_least() {
+    async fn late_renewal_repeats_release_only_with_hold_at_least() {
         for (min_hold, releases) in [(None, vec![100]), (Some(SECOND / 2), vec![100, 1_000])] {
             let done = || (AT_ONCE, Ok(backend::Released::Done));
             let (backend, manager) = MockBackend::default().releases([done(), done()]).manager();
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_released_lease_is_not_renewed() {
+    async fn released_lease_is_not_renewed() {
         let (backend, manager) = MockBackend::default().manager();
         let (one, two) = (lease(&manager, &long_options()), lease(&manager, &long_options()));
         assert!(one.start_release());
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_confirmed_before_a_data_loss_and_watched_after_it_is_renewed_at_once() {
+    async fn lease_granted_before_data_loss_is_renewed_when_watched() {
         let (backend, manager) = MockBackend::default().manager();
         let _driven = lease(&manager, &long_options());
         sleep(ms(1)).await;
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leases_granted_together_are_renewed_in_few_requests_spread_over_time() {
+    async fn simultaneous_leases_are_renewed_in_few_staggered_batches() {
         const MANY: usize = 2_000;
         let (backend, manager) = MockBackend::default().manager();
         let (began, period) = (Instant::now(), SECOND * 10);
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leases_granted_together_are_not_renewed_together_forever() {
+    async fn renewals_of_simultaneous_leases_spread_over_period() {
         let (backend, manager) = MockBackend::default().manager();
         let (began, period) = (Instant::now(), SECOND);
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_renewal_without_a_reply_delays_no_other_lease() {
+    async fn hung_renewal_delays_no_other_lease() {
         let (backend, manager) = MockBackend::default().manager();
         *backend.renewal_takes.lock().unwrap() = LONG;
         let options = CallOptions::fail().ttl(SECOND * 30).renew_every(SECOND);
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_reply_counts_until_the_deadline() {
+    async fn slow_renewal_reply_counts_until_deadline() {
         let (backend, manager) = MockBackend::default().manager();
         *backend.renewal_takes.lock().unwrap() = SECOND * 5;
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 12));
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn max_hold_ends_a_lease_on_time_although_a_renewal_hangs() {
+    async fn max_hold_ends_lease_on_time_despite_hung_renewal() {
         let (backend, manager) = MockBackend::default().manager();
         let options = CallOptions::fail()
             .ttl(SECOND * 3)

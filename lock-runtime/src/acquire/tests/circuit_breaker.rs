@@ -31,7 +31,7 @@ async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) ->
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_start_after_three_seconds_of_failures_and_calls_are_rejected_after_five() {
+async fn breaker_probes_after_3_s_and_rejects_after_5_s() {
     let times = [0, 1_000, 2_000, 2_999, 3_000, 3_199, 3_200, 4_000, 4_999, 5_000];
     let (rejected, probes) = calls_at(always(unconfirmed), times).await;
     assert_eq!(rejected, [5_000]);
@@ -39,7 +39,7 @@ async fn probes_start_after_three_seconds_of_failures_and_calls_are_rejected_aft
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_is_forgotten_after_one_and_a_half_seconds_without_calls() {
+async fn breaker_resets_after_1500_ms_without_calls() {
     for (gap, is_forgotten) in [(1_499, false), (1_500, true)] {
         let times = (0..=5).map(|second| second * 1_000).chain([5_000 + gap, 5_001 + gap]);
         let (rejected, _) = calls_at(always(unconfirmed), times).await;
@@ -48,7 +48,7 @@ async fn an_outage_is_forgotten_after_one_and_a_half_seconds_without_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_closes_the_breaker_unless_it_meets_the_outage() {
+async fn probe_closes_breaker_unless_outage_persists() {
     let permanent = failed(BackendErrorKind::Permanent, Applied::No);
     for (reply, closes) in [(Ok(granted()), true), (permanent, true), (unsent(), false)] {
         let failures = (0..13).map(|_| unsent());
@@ -60,14 +60,14 @@ async fn a_probe_closes_the_breaker_unless_it_meets_the_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failures_that_are_no_outage_do_not_open_the_breaker() {
+async fn overload_does_not_open_breaker() {
     let backend = always(|| failed(BackendErrorKind::Overloaded, Applied::NotSent));
     let outcome = calls_at(backend, (0..=6).map(|second| second * 1_000)).await;
     assert_eq!(outcome, (vec![], vec![]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_waits_for_the_backend_passes_an_open_breaker_and_closes_it() {
+async fn waiting_call_bypasses_and_closes_open_breaker() {
     let failures = (0..5).map(|_| unconfirmed());
     let replies = failures.chain([Ok(granted()), Ok(BUSY)]).map(|reply| (AT_ONCE, reply));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();

@@ -5,7 +5,7 @@ use super::*;
 /// While the grant is in flight, the server may lose the lock and grant it with a larger fencing
 /// token. A call that starts after that must not get the smaller one.
 #[tokio::test(start_paused = true)]
-async fn a_call_never_gets_a_fencing_token_that_was_requested_before_it_started() {
+async fn call_never_gets_fencing_token_requested_before_it_started() {
     let grant = |first| {
         let first = Fence::from(first);
         Ok(Acquired::granted(Fences { first, count: 64 }))
@@ -43,7 +43,7 @@ async fn fences_around_a_grant(backend: &MockBackend, manager: &Arc<ManagerInner
 /// A notification does not say when the server issued its token, so that may be as early as the
 /// request that queued the claim.
 #[tokio::test(start_paused = true)]
-async fn a_call_never_gets_a_fencing_token_from_a_notification_that_may_be_older_than_the_call() {
+async fn call_never_gets_fencing_token_from_possibly_older_notification() {
     let queued = (AT_ONCE, Ok(BUSY));
     let newer = (ms(50), Ok(Acquired::granted(Fences::one(Fence::from(200)))));
     let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(BUSY)), queued, newer]);
@@ -71,13 +71,13 @@ async fn fences_of(calls: &[CallOptions], body: Duration) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_handed_off_while_its_fencing_tokens_and_its_tenth_of_a_second_last() {
+async fn hand_offs_end_with_spare_tokens_or_after_100_ms() {
     assert_eq!(fences_of(&[waiting(LONG); 4], ms(10)).await, [100, 101, 102, 200]);
     assert_eq!(fences_of(&[waiting(LONG); 3], ms(60)).await, [100, 101, 200]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_handed_off_only_to_a_call_with_the_same_options() {
+async fn hand_off_requires_same_options() {
     let usual = waiting(LONG);
     for other in [usual.ttl(ms(7_000)), usual.never_renew(), usual.hold_at_least(ms(1))] {
         assert_eq!(fences_of(&[usual, other], ms(10)).await, [100, 200]);
@@ -85,7 +85,7 @@ async fn a_lease_is_handed_off_only_to_a_call_with_the_same_options() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_is_not_handed_off() {
+async fn lost_lease_is_not_handed_off() {
     let grant = |first| {
         let first = Fence::from(first);
         Acquired::granted(Fences { first, count: 2 })
@@ -101,7 +101,7 @@ async fn a_lost_lease_is_not_handed_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_by_message_is_used_only_if_it_follows_the_last_request_and_half_of_it_is_left() {
+async fn notified_grant_needs_latest_request_and_half_its_ttl() {
     for (request_number, delay, fence) in [(1, 199, 100), (1, 200, 7), (2, 199, 7)] {
         let mut backend = MockBackend::default().acquires([BUSY, BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply))));
         backend.has_wait_queues = true;
@@ -127,7 +127,7 @@ fn granting_two(delay: Duration) -> (Arc<MockBackend>, Arc<ManagerInner>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_handed_off_only_with_a_quarter_of_its_ttl_left() {
+async fn hand_off_requires_quarter_of_ttl_left() {
     // A ttl of 400 ms minus the clock drift is 394 ms.
     for (delay, fence) in [(294, 101), (295, 7)] {
         let ((_backend, manager), options) = (granting_two(ms(delay)), waiting(LONG).ttl(ms(400)));
@@ -137,7 +137,7 @@ async fn a_lease_is_handed_off_only_with_a_quarter_of_its_ttl_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_handed_off_is_renewed_within_a_quarter_of_what_is_left() {
+async fn handed_off_lease_renews_within_quarter_of_remaining_time() {
     let ((backend, manager), options) = (granting_two(AT_ONCE), waiting(LONG).ttl(ms(4_000)));
     let first = async { drop(acquire(&manager, &options).await) };
     let ((), _lease) = tokio::join!(biased; first, acquire(&manager, &options));

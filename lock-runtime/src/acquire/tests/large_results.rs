@@ -26,7 +26,7 @@ async fn result_of(manager: &Arc<ManagerInner>, start: u64) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_share_a_copy_unless_it_was_requested_before_they_began() {
+async fn calls_share_fetch_unless_it_predates_them() {
     let replies = [copy("old"), too_long(), too_long(), too_long(), copy("new")];
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let results = join_all([0, 0, 20, 40].map(|start| result_of(&manager, start))).await;
@@ -39,7 +39,7 @@ async fn calls_share_a_copy_unless_it_was_requested_before_they_began() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_ends_does_not_end_the_fetch_of_another() {
+async fn finished_call_does_not_end_fetch_of_another() {
     let small = (ms(10), Ok(Acquired::Cached(Some("small".into()))));
     let replies = [copy("old"), small, too_long(), copy("new")];
     let (backend, manager) = MockBackend::default().acquires(replies).manager();

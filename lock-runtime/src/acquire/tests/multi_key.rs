@@ -35,7 +35,7 @@ async fn lock(backend: MockBackend, keys: &str, options: &CallOptions) -> (Resul
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_key_is_taken_alone_and_all_keys_get_the_largest_fencing_token() {
+async fn first_key_is_acquired_alone_and_largest_fence_wins() {
     let backend = replying(10, [free(5), free(9), free(7)]);
     let (fence, requests) = lock(backend, "abc", &CallOptions::fail()).await;
     assert_eq!(fence.unwrap(), 9);
@@ -43,7 +43,7 @@ async fn the_first_key_is_taken_alone_and_all_keys_get_the_largest_fencing_token
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_names_its_key_and_frees_the_others() {
+async fn conflict_names_its_key_and_releases_other_keys() {
     let (error, requests) = lock(replying(10, [held()]), "abc", &CallOptions::fail()).await;
     assert_eq!(error.unwrap_err().key().unwrap().as_str(), "a");
     assert_eq!(requests, "0: acquire a");
@@ -58,7 +58,7 @@ async fn a_refusal_names_its_key_and_frees_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_final_failure_wins_over_a_transient_one_and_over_a_refusal() {
+async fn permanent_failure_outranks_transient_failure_and_conflict() {
     let refused = failed(BackendErrorKind::WrongType, Applied::No);
     let backend = replying(10, [free(1), held(), unsent(), refused]);
     let (error, _) = lock(backend, "abcd", &CallOptions::fail()).await;
@@ -66,7 +66,7 @@ async fn a_final_failure_wins_over_a_transient_one_and_over_a_refusal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_call_releases_the_keys_that_it_has_requested() {
+async fn cancelled_call_releases_requested_keys() {
     let (backend, manager) = replying(10, [free(1), free(1)]).manager();
     let began = Instant::now();
     let call = timeout(ms(15), acquire_all(&manager, "ab", &CallOptions::fail())).await;
@@ -85,7 +85,7 @@ fn second_is_held_at_first(latency: u64) -> MockBackend {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_wait_queues_a_contended_key_is_taken_before_the_later_ones() {
+async fn without_wait_queues_contended_key_is_acquired_before_later_keys() {
     let (fence, requests) = lock(second_is_held_at_first(10), "abcd", &waiting(LONG)).await;
     assert_eq!(fence.unwrap(), 2);
     assert!(
@@ -95,7 +95,7 @@ async fn without_wait_queues_a_contended_key_is_taken_before_the_later_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_remaining_keys_are_requested_together_when_time_is_short() {
+async fn remaining_keys_are_requested_together_when_time_is_short() {
     // Three rounds must fit into a third of the ttl, and into half of the 4.5 s for a request.
     for (latency, ttl, is_short) in [
         (100, 900, false),
@@ -116,7 +116,7 @@ async fn all_remaining_keys_are_requested_together_when_time_is_short() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_of_a_round_is_the_mean_of_those_before_it() {
+async fn round_time_is_estimated_from_mean_of_earlier_rounds() {
     // Four rounds of 100 ms fit into a third of the ttl. After the second, a fifth would not.
     for (ttl, last_round) in [
         (1_200, "acquire d, acquire e"),
@@ -130,7 +130,7 @@ async fn the_time_of_a_round_is_the_mean_of_those_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_very_slow_server_gets_all_requests_at_once() {
+async fn very_slow_server_gets_all_requests_at_once() {
     for (latency, expected) in [
         (1_125, "0: acquire a; 10: acquire b"),
         (1_126, "0: acquire a, acquire b"),
@@ -144,7 +144,7 @@ async fn a_very_slow_server_gets_all_requests_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_with_a_position_takes_no_key_until_its_contended_keys_are_free() {
+async fn queued_waiter_acquires_nothing_until_contended_keys_are_free() {
     let replies = [free(1), held(), held(), Ok(BUSY), free(2), free(2)];
     let (fence, requests) = lock(with_wait_queues(replying(10, replies)), "ab", &waiting(LONG)).await;
     assert_eq!(fence.unwrap(), 2);
@@ -156,7 +156,7 @@ async fn a_waiter_with_a_position_takes_no_key_until_its_contended_keys_are_free
 
 /// A late release would end a later lease of the same claim, so the call must get a new one.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_keeps_its_claim_only_if_the_release_of_its_free_keys_is_confirmed() {
+async fn waiter_keeps_claim_only_after_confirmed_release() {
     let cases = [
         ((ms(10), Ok(Released::Done)), true),
         ((ms(10), unknown()), false),
@@ -175,7 +175,7 @@ async fn a_waiter_keeps_its_claim_only_if_the_release_of_its_free_keys_is_confir
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_conflict_is_reported_although_the_release_of_a_free_key_has_failed() {
+async fn conflict_is_reported_despite_failed_release() {
     let backend = MockBackend::default().acquires([free(1), held()].map(|reply| (AT_ONCE, reply)));
     assert!(
         lock(backend, "ab", &CallOptions::fail())
@@ -187,7 +187,7 @@ async fn a_conflict_is_reported_although_the_release_of_a_free_key_has_failed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_stays_in_the_queue_of_a_key_that_is_still_held() {
+async fn waiter_stays_queued_on_key_that_is_still_held() {
     let replies = [free(1), free(1), held()].into_iter();
     let replies = replies.chain((0..9).flat_map(|_| [free(1), held(), held()]));
     let (error, _) = lock(replying(10, replies), "abc", &waiting(ms(1_000))).await;
@@ -195,7 +195,7 @@ async fn a_waiter_stays_in_the_queue_of_a_key_that_is_still_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn younger_calls_follow_a_waiter_to_the_key_that_has_refused_it() {
+async fn later_calls_follow_waiter_to_key_that_refused_it() {
     // The first call is refused by `b`, and then by `a`.
     let replies = [free(1), held(), held(), held(), held()];
     let (backend, manager) = replying(10, replies).manager();
@@ -219,7 +219,7 @@ async fn younger_calls_follow_a_waiter_to_the_key_that_has_refused_it() {
 }
 
 #[test]
-fn a_call_keeps_free_keys_for_periods_that_grow() {
+fn free_keys_are_kept_for_growing_periods() {
     let at = |millis: u64| BootInstant::from_nanos(millis * 1_000_000);
     let refusal = |key_index| Refusal {
         holders: vec![StoredLock {
@@ -242,7 +242,7 @@ fn a_call_keeps_free_keys_for_periods_that_grow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_holds_some_keys_for_half_a_second_while_the_reply_about_another_is_overdue() {
+async fn overdue_reply_releases_other_keys_after_500_ms() {
     let replies = [
         (AT_ONCE, free(1)),
         (ms(400), free(1)),

@@ -12,7 +12,7 @@ fn refusing(latency: Duration) -> MockBackend {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_waiter_polls_and_it_does_so_twice_a_second() {
+async fn only_first_waiter_polls_twice_per_second() {
     let (backend, manager) = refusing(AT_ONCE).manager();
     let (options, began) = (waiting(ms(1_200)), Instant::now());
     for outcome in join_all((0..50).map(|_| acquire(&manager, &options))).await {
@@ -29,7 +29,7 @@ async fn only_the_first_waiter_polls_and_it_does_so_twice_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_reports_no_refusal_that_is_older_than_its_call() {
+async fn waiter_reports_no_conflict_older_than_its_call() {
     let (backend, manager) = refusing(AT_ONCE).manager();
     let began = Instant::now();
     let call = async |start, wait| {
@@ -41,7 +41,7 @@ async fn a_waiter_reports_no_refusal_that_is_older_than_its_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_waiter_gives_up_its_position_and_the_next_one_takes_over() {
+async fn next_waiter_takes_over_from_cancelled_waiter() {
     let (backend, manager) = refusing(AT_ONCE).manager();
     let (options, began) = (waiting(LONG), Instant::now());
     let call = |patience| timeout(ms(patience), acquire(&manager, &options));
@@ -57,7 +57,7 @@ async fn a_cancelled_waiter_gives_up_its_position_and_the_next_one_takes_over() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_that_sleep_report_an_outage_after_their_wait_for_the_backend() {
+async fn sleeping_waiters_report_outage_after_backend_wait() {
     let replies = std::iter::once(Ok(BUSY)).chain(std::iter::repeat_with(unsent).take(1_000));
     let (_backend, manager) = MockBackend::default()
         .acquires(replies.map(|reply| (AT_ONCE, reply)))
@@ -70,7 +70,7 @@ async fn waiters_that_sleep_report_an_outage_after_their_wait_for_the_backend() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_grant_the_next_waiter_is_quiet_until_the_release_or_for_a_tenth_of_a_second() {
+async fn next_waiter_pauses_until_release_or_100_ms_after_grant() {
     for (body, sent) in [(30, 30), (300, 100)] {
         let (backend, manager) = MockBackend::default()
             .acquires([granted(), granted()].map(|reply| (AT_ONCE, Ok(reply))))
@@ -87,7 +87,7 @@ async fn after_a_grant_the_next_waiter_is_quiet_until_the_release_or_for_a_tenth
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_wakes_as_many_waiters_as_there_are_free_permits() {
+async fn grant_wakes_one_waiter_per_free_permit() {
     let fences = Fences::one(Fence::from(7));
     let room = Acquired::Granted {
         fences,
@@ -102,7 +102,7 @@ async fn a_grant_wakes_as_many_waiters_as_there_are_free_permits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_loses_its_position_in_an_outage_backs_off() {
+async fn queued_waiter_backs_off_during_outage() {
     let replies = [Ok(BUSY), Ok(BUSY)]
         .into_iter()
         .chain(std::iter::repeat_with(unsent).take(1_000));
@@ -114,7 +114,7 @@ async fn a_waiter_that_loses_its_position_in_an_outage_backs_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_for_which_a_call_is_not_polled_is_no_part_of_an_outage() {
+async fn unpolled_time_does_not_count_as_outage() {
     // Until before the reply, and until the backoff after it.
     for polled_for in [1, 7] {
         let replies = [unsent(), unsent(), Ok(granted())].map(|reply| (ms(5), reply));
@@ -128,7 +128,7 @@ async fn the_time_for_which_a_call_is_not_polled_is_no_part_of_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_wakes_no_reader_behind_a_writer_of_its_process() {
+async fn release_wakes_no_reader_behind_local_writer() {
     let (backend, manager) = refusing(ms(10)).manager();
     let holder = holding(&manager, &CallOptions::fail());
     let (writer, reader) = (waiting(LONG), waiting(LONG).shared());
@@ -156,7 +156,7 @@ async fn requests_after(waiter: CallOptions, holders: &[CallOptions], notificati
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_wakes_the_waiters_that_it_makes_room_for_and_each_asks_once() {
+async fn release_wakes_only_waiters_that_can_acquire() {
     let (writer, reader, permit) = (waiting(LONG), waiting(LONG).shared(), waiting(LONG).permits(3));
     let cases = [
         (writer, &[reader][..], 1),
@@ -172,14 +172,14 @@ async fn a_release_wakes_the_waiters_that_it_makes_room_for_and_each_asks_once()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_notification_wakes_all_readers_but_only_one_writer() {
+async fn notification_wakes_all_readers_but_one_writer() {
     let changed = Some(Notification::Changed);
     assert_eq!(requests_after(waiting(LONG), &[], changed).await, 1);
     assert_eq!(requests_after(waiting(LONG).shared(), &[], changed).await, 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_asks_for_the_position_of_the_next_waiter_unless_it_has_one() {
+async fn release_queues_next_waiter_unless_already_queued() {
     for (body, verb) in [(30, "pass on"), (105, "release"), (300, "release")] {
         let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(granted())), (ms(10), Ok(BUSY))]);
         backend.has_wait_queues = true;
@@ -196,7 +196,7 @@ async fn a_release_asks_for_the_position_of_the_next_waiter_unless_it_has_one() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_plain_waiter_asks_for_spare_fencing_tokens_and_for_a_grant_by_message() {
+async fn only_plain_waiter_requests_spare_tokens_and_notified_grant() {
     let usual = waiting(ms(600));
     for (options, fences, grant_ttl) in [(usual, 3, 2_500), (usual.never_renew(), 3, 0), (usual.shared(), 1, 0)] {
         let (backend, manager) = refusing(ms(10)).manager();
@@ -218,7 +218,7 @@ async fn only_a_plain_waiter_asks_for_spare_fencing_tokens_and_for_a_grant_by_me
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_with_a_position_keeps_its_claim_and_pauses_for_four_round_trips() {
+async fn queued_waiter_keeps_claim_and_pauses_four_round_trips() {
     for (has_wait_queues, claims) in [(true, 2), (false, 3)] {
         let mut backend = refusing(ms(50));
         backend.has_wait_queues = has_wait_queues;
@@ -232,7 +232,7 @@ async fn a_waiter_with_a_position_keeps_its_claim_and_pauses_for_four_round_trip
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_sleeps_reports_the_key_of_its_queue_and_the_time_left_to_its_holder() {
+async fn sleeping_waiter_reports_contended_key_and_remaining_ttl() {
     let holder = || StoredLock {
         value: "token owner".to_owned(),
         ..StoredLock::unknown(Some(ms(9_000)))

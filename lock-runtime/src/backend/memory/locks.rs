@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_claim_is_busy_until_the_first_is_released() {
+    fn second_claim_is_refused_until_first_is_released() {
         let table = LockTable::default();
         assert!(acquire(&table, 1, at(0)).is_some());
         let holder = StoredLock {
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn fences_grow_also_for_one_claim_and_for_blocks() {
+    fn fences_increase_for_same_claim_and_after_blocks() {
         let table = LockTable::default();
         let first = acquire(&table, 1, at(0)).unwrap();
         assert!(acquire(&table, 1, at(0)).unwrap() > first);
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_extends_the_own_lease_and_creates_none() {
+    fn renewal_extends_own_lease_and_creates_none() {
         let table = LockTable::default();
         assert_eq!(table.renew(&claim(1), TTL, at(0)), Renewed::Missing);
         acquire(&table, 1, at(0)).unwrap();
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_can_stay_taken_after_its_release() {
+    fn lock_can_stay_taken_after_release() {
         let table = LockTable::default();
         acquire(&table, 1, at(0)).unwrap();
         assert_eq!(
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn every_subscriber_is_notified_of_a_release() {
+    fn release_notifies_every_subscriber() {
         let table = LockTable::default();
         acquire(&table, 1, at(0)).unwrap();
         let mut subscriptions = [table.subscribe("k"), table.subscribe("k"), table.subscribe("other")];
@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_that_wait_are_listed_until_they_give_up_or_expire() {
+    fn waiters_are_listed_until_they_leave_or_expire() {
         let table = LockTable::default();
         acquire(&table, 1, at(0)).unwrap();
         let calls = |now| {
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_that_leaves_a_free_lock_does_not_cost_the_others_their_positions() {
+    fn waiter_leaving_free_lock_keeps_other_positions() {
         let table = LockTable::default();
         acquire(&table, 1, at(0)).unwrap();
         for token in [2, 3] {
@@ -653,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_a_list_have_each_lock_with_the_prefix_once() {
+    fn pages_list_each_lock_with_prefix_once() {
         let table = LockTable::default();
         for number in 0..LOCKS_PER_PAGE * 2 + 1 {
             table.acquire(&claim_of(&format!("a:{number}"), 1), REQUEST, at(0));

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_table_gives_larger_fences_than_an_earlier_one_with_its_name() {
+    fn recreated_named_table_continues_fences() {
         let named = || MemoryBackend::named("fences");
         let ahead = named().store.last_fence() + 1;
         drop(MemoryBackend {

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_callback_is_called_once_a_second_however_many_connections_ask() {
+    async fn callback_runs_at_most_once_per_second() {
         let credentials = counting(0);
         let ask = async |tenths: u64| {
             sleep(Duration::from_millis(tenths * 100)).await;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_outlives_the_connection_that_started_it_but_not_thirty_seconds() {
+    async fn callback_outlives_its_connection_but_times_out_after_30_s() {
         let credentials = counting(29);
         assert!(timeout(Duration::from_secs(3), credentials.fetch()).await.is_err());
         sleep(Duration::from_secs(40)).await;

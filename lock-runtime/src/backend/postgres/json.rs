@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_sent_without_nul_and_comes_back_unchanged() {
+    fn text_with_nul_is_escaped_and_round_trips() {
         for original in ["a\0b", "\u{1}0", "\u{1}1", "\u{1}\0\u{1}\u{1}10"] {
             let sent: Value = serde_json::from_str(&encode(&original)).unwrap();
             assert!(!sent.as_str().unwrap().contains('\0'));

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_crypto_provider_the_error_names_the_setting_that_requires_tls() {
+    fn missing_crypto_provider_error_names_tls_setting() {
         for (query, builder, blamed) in [
             ("sslmode=require", None, "query: `sslmode`"),
             ("sslrootcert=system", None, "query: `sslrootcert`"),

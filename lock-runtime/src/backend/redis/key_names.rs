@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn helper_keys_are_in_the_slot_of_their_lock_whatever_hash_tags_it_has() {
+    fn helper_keys_share_slot_of_lock_despite_hash_tags() {
         for namespace in ["", "shop:", "{shop}:", "a}b{c}"] {
             for key in ["order:1", "{order}:1", "{}", "{", "}{a}"] {
                 let (names, lock) = (names(namespace), format!("{namespace}{key}"));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn all_names_are_under_the_namespace() {
+    fn all_names_start_with_namespace() {
         let (names, lock) = (names("shop:"), "shop:order:1");
         assert_eq!(
             names.in_slot(14_824).to_string(),

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_sends_the_keys_then_the_values_then_the_ttls_or_one_for_all() {
+    fn renewal_sends_keys_values_and_ttls_or_one_shared_ttl() {
         let (one, other) = (claim("a", "host 1"), claim("b", ""));
         let (short, long) = (Duration::from_millis(100), Duration::from_secs(5));
         let (value, bare) = (one.value.text(), other.value.text());

@@ -214,7 +214,7 @@ mod tests {
     use crate::backend::{Applied, BackendError, BackendErrorKind};
 
     #[test]
-    fn the_id_of_a_stream_entry_is_a_fence_unless_its_second_part_has_four_digits() {
+    fn stream_id_becomes_fence_unless_sequence_exceeds_999() {
         let text = |id: &str| Value::BulkString(id.into());
         for (mut id, fence) in [
             (text("1797621638209-0"), Value::Int(1_797_621_638_209_000)),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unexpected_digit_fails_only_its_own_lease() {
+    fn unexpected_digit_fails_only_its_own_lease() {
         let replies = renewed(Ok(Value::BulkString(b"1029".to_vec())), 4);
         assert!(matches!(
             replies[..],
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_renewal_script_fails_each_lease() {
+    fn failed_renewal_script_fails_every_lease() {
         let failure = BackendError::new(BackendErrorKind::WrongType, Applied::No, "why");
         let failures = renewed(Err(failure), 3);
         assert_eq!(failures.len(), 3);

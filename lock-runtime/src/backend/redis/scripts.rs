@@ -62,7 +62,7 @@ mod tests {
     use crate::backend::redis::client::script::words;
 
     #[test]
-    fn the_full_call_has_the_same_keys_and_arguments() {
+    fn eval_fallback_keeps_keys_and_arguments() {
         let call = RELEASE.keys(1).arg("name").arg("value").arg(0).arg("channel");
         let full = call.with_source();
         let args: Vec<_> = words(&full).map(String::from_utf8_lossy).collect();

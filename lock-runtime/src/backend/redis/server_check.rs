@@ -339,13 +339,13 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_time_is_read() {
+    fn server_time_is_parsed() {
         let expected = UNIX_EPOCH + Duration::new(1_700_000_000, 5_000);
         assert_eq!(parse("1700000000", "5"), Some(expected));
     }
 
     #[test]
-    fn an_invalid_time_is_refused() {
+    fn invalid_time_is_rejected() {
         assert_eq!(parse("18446744073709551615", "0"), None);
         assert_eq!(parse("soon", "0"), None);
         assert_eq!(parse_time(&Value::Nil), None);

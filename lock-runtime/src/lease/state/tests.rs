@@ -54,7 +54,7 @@ fn failure(kind: BackendErrorKind) -> BackendResult<Renewed> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_valid_before_its_deadline_and_lost_at_it() {
+async fn lease_is_valid_until_exactly_its_deadline() {
     let lease = lease(&CallOptions::fail());
     assert_eq!((lease.state(), lease.remaining()), (LeaseState::Held, VALID));
     advance(VALID - Duration::from_nanos(1)).await;
@@ -70,7 +70,7 @@ async fn a_lease_is_valid_before_its_deadline_and_lost_at_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_loss_reason_stays_and_wakes_the_waiting_task() {
+async fn first_loss_reason_is_kept_and_wakes_waiting_task() {
     let lease = lease(&CallOptions::fail());
     let lost = lease.wait_lost();
     lease.mark_lost(LostReason::Taken);
@@ -82,7 +82,7 @@ async fn the_first_loss_reason_stays_and_wakes_the_waiting_task() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_ends_the_lease_although_it_is_renewed() {
+async fn max_hold_ends_renewed_lease() {
     let lease = lease(&CallOptions::fail().max_hold(TTL + SECOND));
     advance(SECOND * 5).await;
     lease.apply_reply(now(), now(), Ok(Renewed::Extended));
@@ -92,7 +92,7 @@ async fn max_hold_ends_the_lease_although_it_is_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_before_max_hold_comes_first() {
+async fn lease_expires_if_deadline_precedes_max_hold() {
     let lease = lease(&CallOptions::fail().max_hold(TTL * 2));
     assert_eq!(lease.remaining(), VALID);
     advance(TTL * 3).await;
@@ -100,7 +100,7 @@ async fn a_deadline_before_max_hold_comes_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_release_counts_and_an_expired_lease_stays_lost() {
+async fn only_first_release_counts_and_expired_lease_stays_lost() {
     let first = lease(&CallOptions::fail());
     assert!(!first.is_released());
     assert!(first.start_release());
@@ -114,7 +114,7 @@ async fn only_the_first_release_counts_and_an_expired_lease_stays_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_for_leases_until_they_are_lost_and_for_bodies_until_they_are_dropped() {
+async fn shutdown_counts_lease_until_loss_and_task_until_release() {
     let one = lease(&CallOptions::fail());
     assert_eq!(counts(&one.context), (1, 1));
     one.mark_lost(LostReason::Taken);
@@ -134,7 +134,7 @@ async fn a_shutdown_waits_for_leases_until_they_are_lost_and_for_bodies_until_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_is_due_up_to_a_tenth_early_and_once() {
+async fn renewal_is_due_once_up_to_one_tenth_early() {
     let lease = lease(&CallOptions::fail().renew_every(SECOND));
     let next = lease.next_event().since(now());
     assert!((SECOND * 9 / 10..=SECOND).contains(&next), "{next:?}");
@@ -152,7 +152,7 @@ async fn a_renewal_is_due_up_to_a_tenth_early_and_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renew_now_skips_a_lease_that_is_never_renewed() {
+async fn renew_now_skips_never_renewed_lease() {
     let never = lease(&CallOptions::fail().never_renew());
     never.renew_now(now());
     assert_eq!(never.next_event().since(now()), VALID);
@@ -162,7 +162,7 @@ async fn renew_now_skips_a_lease_that_is_never_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_confirmed_renewal_counts_from_when_it_was_sent() {
+async fn renewal_counts_from_time_it_was_sent() {
     let lease = lease(&CallOptions::fail().renew_every(SECOND * 3));
     advance(SECOND * 3).await;
     let sent = now();
@@ -176,7 +176,7 @@ async fn a_confirmed_renewal_counts_from_when_it_was_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renew_now_during_a_renewal_leads_to_another_one() {
+async fn renew_now_during_renewal_schedules_another() {
     let lease = lease(&CallOptions::fail());
     lease.renew_now(now());
     assert!(lease.begin_renewal(now()));
@@ -187,7 +187,7 @@ async fn renew_now_during_a_renewal_leads_to_another_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reply_after_the_deadline_does_not_extend_the_lease() {
+async fn reply_after_deadline_does_not_extend_lease() {
     let lease = lease(&CallOptions::fail());
     advance(VALID).await;
     lease.apply_reply(now(), now(), Ok(Renewed::Extended));
@@ -195,7 +195,7 @@ async fn a_reply_after_the_deadline_does_not_extend_the_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_or_taken_key_loses_the_lease() {
+async fn missing_or_taken_key_loses_lease() {
     for (reply, reason) in [
         (Ok(Renewed::Missing), LostReason::Missing),
         (Ok(Renewed::Taken), LostReason::Taken),
@@ -208,7 +208,7 @@ async fn a_missing_or_taken_key_loses_the_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_renewal_is_repeated_soon_and_keeps_the_deadline() {
+async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
     for kind in [BackendErrorKind::Transient, BackendErrorKind::Permanent] {
         let lease = lease(&CallOptions::fail());
         lease.apply_reply(now(), now(), failure(kind));
@@ -221,7 +221,7 @@ async fn a_failed_renewal_is_repeated_soon_and_keeps_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reply_after_the_release_is_ignored() {
+async fn reply_after_release_is_ignored() {
     let lease = lease(&CallOptions::fail());
     lease.start_release();
     lease.apply_reply(now(), now(), Ok(Renewed::Taken));
@@ -229,7 +229,7 @@ async fn a_reply_after_the_release_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_renewal_fits_before_the_deadline() {
+async fn request_timeout_leaves_time_for_second_renewal() {
     assert_eq!(lease(&CallOptions::fail()).request_timeout(now()), SECOND);
     assert_eq!(
         lease(&CallOptions::fail().ttl(SECOND * 3 / 2)).request_timeout(now()),
@@ -247,7 +247,7 @@ async fn a_second_renewal_fits_before_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_handed_off_during_its_renewal_is_renewed_at_once() {
+async fn lease_handed_off_during_renewal_is_renewed_at_once() {
     let lease = lease(&CallOptions::fail());
     let planned = lease.schedule_after_hand_off(now()).1;
     assert!(planned > now());
@@ -256,7 +256,7 @@ async fn a_lease_handed_off_during_its_renewal_is_renewed_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_is_late_by_more_than_a_tenth_of_the_ttl_is_warned_about() {
+async fn renewal_late_by_tenth_of_ttl_logs_warning() {
     let warnings = Warnings::default();
     let _listening = tracing::subscriber::set_default(warnings.clone());
     for (late, warned) in [(SECOND, 0), (SECOND + Duration::from_nanos(1), 1)] {
@@ -296,13 +296,13 @@ impl tracing::Subscriber for Warnings {
 }
 
 #[test]
-fn the_deadline_is_the_ttl_less_one_percent_and_two_milliseconds() {
+fn deadline_is_ttl_minus_one_percent_and_2_ms() {
     let deadline = deadline(BootInstant::from_nanos(0), TTL);
     assert_eq!(deadline.since(BootInstant::from_nanos(0)), VALID);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_getter_records_a_loss_and_wakes_no_task() {
+async fn getter_records_loss_without_waking_tasks() {
     let lease = lease(&CallOptions::fail());
     let counted = || counts(&lease.context);
     let mut lost = std::pin::pin!(lease.wait_lost());

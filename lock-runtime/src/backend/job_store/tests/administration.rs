@@ -18,7 +18,7 @@ impl StoreFixture {
     }
 }
 
-pub(in crate::backend) async fn a_waiting_call_is_cancelled(fixture: StoreFixture) {
+pub(in crate::backend) async fn waiting_job_is_cancelled(fixture: StoreFixture) {
     let ids = [
         fixture.due("a").await,
         fixture.due("a").await,
@@ -32,7 +32,7 @@ pub(in crate::backend) async fn a_waiting_call_is_cancelled(fixture: StoreFixtur
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
-pub(in crate::backend) async fn a_running_call_is_not_cancelled(fixture: StoreFixture) {
+pub(in crate::backend) async fn running_job_is_not_cancelled(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let job = fixture.lease_one().await;
     assert_eq!(fixture.cancel(id).await, Cancellation::Running);
@@ -40,14 +40,14 @@ pub(in crate::backend) async fn a_running_call_is_not_cancelled(fixture: StoreFi
     assert_eq!(fixture.settle(&job, JobResult::Done).await, SettleReply::Settled);
 }
 
-pub(in crate::backend) async fn cancelling_a_dead_call_deletes_it(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancelling_dead_letter_deletes_it(fixture: StoreFixture) {
     let id = fixture.dead("a").await;
     assert_eq!(fixture.cancel(id).await, Cancellation::Cancelled);
     assert_eq!(fixture.find(id).await, FindReply::Cancelled);
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
-pub(in crate::backend) async fn cancelling_an_unknown_call_finds_nothing(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancelling_unknown_or_finished_job_finds_nothing(fixture: StoreFixture) {
     assert_eq!(fixture.cancel(Uuid::new_v4()).await, Cancellation::NotFound);
     let id = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
@@ -55,13 +55,13 @@ pub(in crate::backend) async fn cancelling_an_unknown_call_finds_nothing(fixture
     assert_eq!(fixture.find(id).await, FindReply::Done);
 }
 
-pub(in crate::backend) async fn a_repeated_cancellation_has_the_same_result(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancellation_is_idempotent(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     assert_eq!(fixture.cancel(id).await, Cancellation::Cancelled);
     assert_eq!(fixture.cancel(id).await, Cancellation::Cancelled);
 }
 
-pub(in crate::backend) async fn a_call_whose_lease_has_expired_is_cancelled(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_with_expired_lease_is_cancelled(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let former = fixture.abandon(id).await;
     fixture.lease(&request(0, LONG)).await;
@@ -71,7 +71,7 @@ pub(in crate::backend) async fn a_call_whose_lease_has_expired_is_cancelled(fixt
     assert_eq!(fixture.find(id).await, FindReply::Cancelled);
 }
 
-pub(in crate::backend) async fn a_dead_call_that_is_retried_is_the_last_of_its_group(fixture: StoreFixture) {
+pub(in crate::backend) async fn retried_dead_letter_goes_last_in_its_group(fixture: StoreFixture) {
     let first = fixture.dead("a").await;
     let second = fixture.due("a").await;
     assert!(fixture.retry(first).await);
@@ -81,7 +81,7 @@ pub(in crate::backend) async fn a_dead_call_that_is_retried_is_the_last_of_its_g
     assert_eq!(fixture.lease_one().await.id, first);
 }
 
-pub(in crate::backend) async fn a_dead_call_that_is_retried_has_all_its_attempts(fixture: StoreFixture) {
+pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixture: StoreFixture) {
     let (max_attempts, delay) = (2, Duration::from_millis(1));
     let id = fixture
         .stored(NewJob {
@@ -109,7 +109,7 @@ pub(in crate::backend) async fn a_dead_call_that_is_retried_has_all_its_attempts
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
-pub(in crate::backend) async fn only_a_dead_call_is_retried(fixture: StoreFixture) {
+pub(in crate::backend) async fn only_dead_letter_is_retried(fixture: StoreFixture) {
     let dead = fixture.dead("a").await;
     assert!(fixture.retry(dead).await);
     assert!(!fixture.retry(dead).await, "it waits");
@@ -119,7 +119,7 @@ pub(in crate::backend) async fn only_a_dead_call_is_retried(fixture: StoreFixtur
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
-pub(in crate::backend) async fn dead_calls_are_retried_in_the_order_in_which_they_died(fixture: StoreFixture) {
+pub(in crate::backend) async fn dead_letters_are_retried_in_order_of_death(fixture: StoreFixture) {
     let mut dead = Vec::new();
     for _ in 0..5 {
         dead.push(fixture.dead("a").await);
@@ -134,7 +134,7 @@ pub(in crate::backend) async fn dead_calls_are_retried_in_the_order_in_which_the
     }
 }
 
-pub(in crate::backend) async fn dead_calls_are_deleted(fixture: StoreFixture) {
+pub(in crate::backend) async fn purge_deletes_only_dead_letters(fixture: StoreFixture) {
     let ids = [fixture.dead("a").await, fixture.dead("b").await];
     fixture.due("a").await;
     assert_eq!(fixture.sweep(10, DeadJobAction::Forget).await, 2);
@@ -145,7 +145,7 @@ pub(in crate::backend) async fn dead_calls_are_deleted(fixture: StoreFixture) {
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
 }
 
-pub(in crate::backend) async fn at_most_the_requested_number_of_dead_calls_is_swept(fixture: StoreFixture) {
+pub(in crate::backend) async fn sweep_respects_limit(fixture: StoreFixture) {
     let mut dead = Vec::new();
     for group in ["a", "b", "c"] {
         dead.push(fixture.dead(group).await);
@@ -155,7 +155,7 @@ pub(in crate::backend) async fn at_most_the_requested_number_of_dead_calls_is_sw
     assert_eq!(fixture.ids(JobState::Dead).await, dead[2..]);
 }
 
-pub(in crate::backend) async fn calls_that_died_later_are_not_swept(fixture: StoreFixture) {
+pub(in crate::backend) async fn sweep_skips_dead_letters_after_cutoff(fixture: StoreFixture) {
     let early = fixture.dead("a").await;
     let until = fixture.count().await.now;
     fixture.after(Duration::from_millis(1)).await;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(in crate::backend) async fn a_leased_call_equals_the_stored_one(fixture: StoreFixture) {
+pub(in crate::backend) async fn leased_job_equals_enqueued_job(fixture: StoreFixture) {
     let new = NewJob {
         group: "order:42".to_owned(),
         payload: "{\"a\":\"\u{0}\u{7f}ä🦀 \\\" \n</>{}\"}".to_owned(),
@@ -21,7 +21,7 @@ pub(in crate::backend) async fn a_leased_call_equals_the_stored_one(fixture: Sto
     assert!(job.age >= new.delay && job.age < LONG, "{:?}", job.age);
 }
 
-pub(in crate::backend) async fn a_repeated_request_stores_a_call_once(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_enqueue_stores_job_once(fixture: StoreFixture) {
     let new = call("a");
     for _ in 0..3 {
         assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
@@ -30,7 +30,7 @@ pub(in crate::backend) async fn a_repeated_request_stores_a_call_once(fixture: S
     assert_eq!(fixture.lease_due(5).await.len(), 1);
 }
 
-pub(in crate::backend) async fn a_leased_call_is_not_stored_again(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_enqueue_leaves_leased_job_unchanged(fixture: StoreFixture) {
     let new = call("a");
     fixture.store(&new).await;
     let job = fixture.lease_one().await;
@@ -39,7 +39,7 @@ pub(in crate::backend) async fn a_leased_call_is_not_stored_again(fixture: Store
     assert_eq!(fixture.settle(&job, JobResult::Done).await, SettleReply::Settled);
 }
 
-pub(in crate::backend) async fn a_call_that_has_ended_is_not_stored_again(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_enqueue_does_not_revive_ended_job(fixture: StoreFixture) {
     let (done, cancelled) = (call("a"), call("b"));
     fixture.store(&done).await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
@@ -52,7 +52,7 @@ pub(in crate::backend) async fn a_call_that_has_ended_is_not_stored_again(fixtur
     assert_eq!(fixture.lease_due(5).await, []);
 }
 
-pub(in crate::backend) async fn a_full_queue_returns_its_number_of_calls(fixture: StoreFixture) {
+pub(in crate::backend) async fn full_queue_reports_its_length(fixture: StoreFixture) {
     let new = |group: &str| NewJob {
         limit: 2,
         ..call(group)
@@ -63,7 +63,7 @@ pub(in crate::backend) async fn a_full_queue_returns_its_number_of_calls(fixture
     assert_eq!(fixture.counts().await, [2, 0, 0, 0]);
 }
 
-pub(in crate::backend) async fn the_limit_counts_running_calls_but_not_dead_ones(fixture: StoreFixture) {
+pub(in crate::backend) async fn limit_counts_running_jobs_but_not_dead_letters(fixture: StoreFixture) {
     let new = |group: &str| NewJob {
         limit: 1,
         ..call(group)
@@ -75,13 +75,13 @@ pub(in crate::backend) async fn the_limit_counts_running_calls_but_not_dead_ones
     assert_eq!(fixture.store(&new("b")).await, EnqueueReply::Stored);
 }
 
-pub(in crate::backend) async fn a_repeated_request_succeeds_when_the_queue_is_full(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_enqueue_succeeds_when_queue_is_full(fixture: StoreFixture) {
     let new = NewJob { limit: 1, ..call("a") };
     assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
     assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
 }
 
-pub(in crate::backend) async fn namespaces_have_separate_calls(fixture: StoreFixture) {
+pub(in crate::backend) async fn namespaces_have_separate_jobs(fixture: StoreFixture) {
     for namespace in ["", "shop", "shop:a", "{shop:}", "shop:}", "%7Bshop:%7D", "Shop:"] {
         let other = fixture.other(namespace);
         assert_eq!(
@@ -97,7 +97,7 @@ pub(in crate::backend) async fn namespaces_have_separate_calls(fixture: StoreFix
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
 }
 
-pub(in crate::backend) async fn a_payload_of_a_megabyte_is_stored(fixture: StoreFixture) {
+pub(in crate::backend) async fn megabyte_payload_is_stored(fixture: StoreFixture) {
     let payload = "0123456789abcdef".repeat(65_536);
     for group in ["a", "b", "c"] {
         let payload = payload.clone();
@@ -113,7 +113,7 @@ pub(in crate::backend) async fn a_payload_of_a_megabyte_is_stored(fixture: Store
     );
 }
 
-pub(in crate::backend) async fn a_withdrawn_call_is_not_stored_by_a_late_request(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_enqueue_does_not_revive_withdrawn_job(fixture: StoreFixture) {
     let late = call("a");
     fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
     fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
@@ -122,7 +122,7 @@ pub(in crate::backend) async fn a_withdrawn_call_is_not_stored_by_a_late_request
     assert_eq!(fixture.find(late.id).await, FindReply::Cancelled);
 }
 
-pub(in crate::backend) async fn a_job_is_withdrawn_unless_it_runs(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_is_withdrawn_unless_running(fixture: StoreFixture) {
     let waiting = fixture.delayed("a").await;
     fixture.store.withdraw(waiting, TIMEOUT).await.unwrap();
     assert_eq!(fixture.find(waiting).await, FindReply::Cancelled);

@@ -3,11 +3,11 @@
 use super::*;
 use crate::backend::job_store::{MAX_STALLS, retry_delay};
 
-pub(in crate::backend) async fn an_empty_store_leases_nothing(fixture: StoreFixture) {
+pub(in crate::backend) async fn empty_store_leases_nothing(fixture: StoreFixture) {
     assert_eq!(fixture.lease(&request(5, LONG)).await, LeasedJobs::default());
 }
 
-pub(in crate::backend) async fn as_many_calls_are_leased_as_there_are_tokens(fixture: StoreFixture) {
+pub(in crate::backend) async fn one_job_is_leased_per_token(fixture: StoreFixture) {
     for group in ["a", "b", "c"] {
         fixture.due(group).await;
     }
@@ -18,7 +18,7 @@ pub(in crate::backend) async fn as_many_calls_are_leased_as_there_are_tokens(fix
     assert_eq!(leases.next, Some(Duration::ZERO));
 }
 
-pub(in crate::backend) async fn the_same_tokens_get_the_same_calls(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_request_leases_same_jobs(fixture: StoreFixture) {
     for group in ["a", "b"] {
         fixture.due(group).await;
     }
@@ -38,7 +38,7 @@ pub(in crate::backend) async fn the_same_tokens_get_the_same_calls(fixture: Stor
     assert_eq!(fixture.counts().await, [0, 0, 3, 0]);
 }
 
-pub(in crate::backend) async fn a_call_is_not_leased_before_its_time(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_is_not_leased_before_it_is_due(fixture: StoreFixture) {
     let delay = Duration::from_millis(200);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
     let leases = fixture.lease(&request(1, LONG)).await;
@@ -50,7 +50,7 @@ pub(in crate::backend) async fn a_call_is_not_leased_before_its_time(fixture: St
     assert!(job.age >= delay);
 }
 
-pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt_unless_it_is_the_first(fixture: StoreFixture) {
+pub(in crate::backend) async fn expired_lease_uses_attempt_except_first_time(fixture: StoreFixture) {
     let delay = Duration::from_millis(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
     soon("it is due", async || (fixture.counts().await[0] == 1).then_some(())).await;
@@ -71,7 +71,7 @@ pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt_unless_it_
     assert_eq!(fixture.lease_soon().await.attempts_made, 1);
 }
 
-pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_attempt(fixture: StoreFixture) {
+pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture.abandon(id).await;
     let mut former = fixture.abandon(id).await;
@@ -104,7 +104,7 @@ pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_at
     );
 }
 
-pub(in crate::backend) async fn an_extended_lease_does_not_expire(fixture: StoreFixture) {
+pub(in crate::backend) async fn extended_lease_does_not_expire(fixture: StoreFixture) {
     let lease = Duration::from_millis(300);
     let id = fixture.due("a").await;
     let job = fixture.lease(&request(1, lease)).await.leased.pop().unwrap();
@@ -115,7 +115,7 @@ pub(in crate::backend) async fn an_extended_lease_does_not_expire(fixture: Store
     assert_eq!(fixture.record(id).await.state, JobState::Running);
 }
 
-pub(in crate::backend) async fn an_ended_lease_is_not_extended(fixture: StoreFixture) {
+pub(in crate::backend) async fn ended_lease_is_not_extended(fixture: StoreFixture) {
     let over = fixture.due("a").await;
     let over = fixture.abandon(over).await;
     fixture.lease_soon().await;
@@ -136,7 +136,7 @@ pub(in crate::backend) async fn an_ended_lease_is_not_extended(fixture: StoreFix
     assert!(fixture.store.extend(&[], LONG, TIMEOUT).await.unwrap().is_empty());
 }
 
-pub(in crate::backend) async fn a_call_whose_workers_stop_each_time_dies(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_whose_leases_keep_expiring_becomes_dead_letter(fixture: StoreFixture) {
     // There is a minimum, because the body may never have begun.
     for (max_attempts, attempts_made) in [
         (1, MIN_ATTEMPTS_AFTER_DEATHS),
@@ -157,7 +157,7 @@ pub(in crate::backend) async fn a_call_whose_workers_stop_each_time_dies(fixture
     }
 }
 
-pub(in crate::backend) async fn the_next_poll_is_when_a_lease_expires_or_a_call_is_due(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_poll_is_at_lease_expiry_or_due_time(fixture: StoreFixture) {
     let next = async || fixture.lease(&request(1, LONG)).await.next;
     fixture.due("a").await;
     fixture.lease(&request(1, Duration::from_secs(100))).await;
@@ -172,7 +172,7 @@ pub(in crate::backend) async fn the_next_poll_is_when_a_lease_expires_or_a_call_
     assert!(due <= delay && due > Duration::from_secs(30), "{due:?}");
 }
 
-pub(in crate::backend) async fn after_an_expired_lease_a_call_does_not_wait_for_its_lock(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_with_expired_lease_cannot_be_made_due(fixture: StoreFixture) {
     let delay = Duration::from_secs(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
     fixture.make_due(id).await;
@@ -182,7 +182,7 @@ pub(in crate::backend) async fn after_an_expired_lease_a_call_does_not_wait_for_
     assert_eq!(fixture.lease_due(1).await, []);
 }
 
-pub(in crate::backend) async fn the_calls_of_many_expired_leases_are_all_leased_again(fixture: StoreFixture) {
+pub(in crate::backend) async fn many_expired_leases_are_all_leased_again(fixture: StoreFixture) {
     for group in 0..80 {
         fixture.due(&group.to_string()).await;
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(in crate::backend) async fn a_call_is_found_in_every_state(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixture) {
     let before = fixture.count().await.now;
     let delayed = fixture.delayed("b:\u{0}ä").await;
     let record = fixture.record(delayed).await;
@@ -37,7 +37,7 @@ pub(in crate::backend) async fn a_call_is_found_in_every_state(fixture: StoreFix
     assert_eq!(fixture.find(Uuid::new_v4()).await, FindReply::Nothing);
 }
 
-pub(in crate::backend) async fn an_end_is_cached(fixture: StoreFixture) {
+pub(in crate::backend) async fn outcome_of_ended_job_is_remembered(fixture: StoreFixture) {
     let done = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
     let cancelled = fixture.due("a").await;
@@ -50,7 +50,7 @@ pub(in crate::backend) async fn an_end_is_cached(fixture: StoreFixture) {
     assert_eq!(fixture.find(cancelled).await, FindReply::Cancelled);
 }
 
-pub(in crate::backend) async fn calls_are_counted_by_state(fixture: StoreFixture) {
+pub(in crate::backend) async fn jobs_are_counted_by_state(fixture: StoreFixture) {
     assert_eq!(fixture.counts().await, [0; 4]);
     for group in 0..10 {
         fixture.dead(&group.to_string()).await;
@@ -67,7 +67,7 @@ pub(in crate::backend) async fn calls_are_counted_by_state(fixture: StoreFixture
     assert_eq!(fixture.counts().await, [2, 3, 4, 10]);
 }
 
-pub(in crate::backend) async fn the_age_of_the_oldest_due_call_is_returned(fixture: StoreFixture) {
+pub(in crate::backend) async fn counts_include_age_of_oldest_due_job(fixture: StoreFixture) {
     fixture.delayed("a").await;
     assert_eq!(fixture.count().await.counts.oldest_due, None);
     fixture.due("b").await;
@@ -81,7 +81,7 @@ pub(in crate::backend) async fn the_age_of_the_oldest_due_call_is_returned(fixtu
     assert_eq!(fixture.count().await.counts.oldest_due, None);
 }
 
-pub(in crate::backend) async fn waiting_calls_are_listed_by_their_time(fixture: StoreFixture) {
+pub(in crate::backend) async fn waiting_jobs_are_listed_by_due_time(fixture: StoreFixture) {
     let delayed = async |group: &str, seconds: u64| {
         let delay = Duration::from_secs(seconds);
         fixture.stored(NewJob { delay, ..call(group) }).await
@@ -101,7 +101,7 @@ pub(in crate::backend) async fn waiting_calls_are_listed_by_their_time(fixture: 
     }
 }
 
-pub(in crate::backend) async fn running_calls_are_listed_with_their_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn running_jobs_are_listed_with_their_workers(fixture: StoreFixture) {
     let ids = [fixture.due("a").await, fixture.due("b").await];
     let mut later = request(1, LONG * 2);
     later.worker = "worker-2".to_owned();
@@ -118,7 +118,7 @@ pub(in crate::backend) async fn running_calls_are_listed_with_their_workers(fixt
     }
 }
 
-pub(in crate::backend) async fn dead_calls_are_listed_the_latest_first(fixture: StoreFixture) {
+pub(in crate::backend) async fn dead_letters_are_listed_latest_first(fixture: StoreFixture) {
     let mut dead = Vec::new();
     for group in ["a", "b", "c", "d"] {
         dead.push(fixture.dead(group).await);
@@ -159,7 +159,7 @@ const STANDINGS: [JobState; 5] = [
     JobState::Due,
 ];
 
-pub(in crate::backend) async fn a_page_has_at_most_the_requested_length(fixture: StoreFixture) {
+pub(in crate::backend) async fn page_respects_limit(fixture: StoreFixture) {
     for state in STANDINGS {
         many(&fixture, state).await;
     }
@@ -173,7 +173,7 @@ pub(in crate::backend) async fn a_page_has_at_most_the_requested_length(fixture:
     }
 }
 
-pub(in crate::backend) async fn later_pages_are_as_complete_as_the_first(fixture: StoreFixture) {
+pub(in crate::backend) async fn pages_add_up_to_full_list(fixture: StoreFixture) {
     for state in STANDINGS {
         let count = many(&fixture, state).await;
         let whole = fixture.ids(state).await;
@@ -190,7 +190,7 @@ pub(in crate::backend) async fn later_pages_are_as_complete_as_the_first(fixture
     }
 }
 
-pub(in crate::backend) async fn the_page_after_the_last_one_is_empty(fixture: StoreFixture) {
+pub(in crate::backend) async fn page_past_end_is_empty(fixture: StoreFixture) {
     for state in STANDINGS {
         assert_eq!(fixture.list(state, 0, 10).await, [], "{state:?}");
         many(&fixture, state).await;

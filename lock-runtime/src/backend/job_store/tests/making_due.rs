@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(in crate::backend) async fn a_call_whose_lock_may_be_free_can_be_leased_before_its_time(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_made_due_is_leased_early(fixture: StoreFixture) {
     let id = fixture.delayed("a").await;
     assert_eq!(fixture.lease_due(1).await, []);
     fixture.make_due(id).await;
@@ -12,7 +12,7 @@ pub(in crate::backend) async fn a_call_whose_lock_may_be_free_can_be_leased_befo
     assert!(job.early > LONG / 2 && job.early <= LONG, "{:?}", job.early);
 }
 
-pub(in crate::backend) async fn an_early_call_that_is_handed_back_waits_for_its_time_again(fixture: StoreFixture) {
+pub(in crate::backend) async fn returned_early_job_waits_for_due_time_again(fixture: StoreFixture) {
     let id = fixture.delayed("a").await;
     fixture.make_due(id).await;
     fixture.settle(&fixture.lease_one().await, JobResult::HandedBack).await;
@@ -23,7 +23,7 @@ pub(in crate::backend) async fn an_early_call_that_is_handed_back_waits_for_its_
     assert_eq!(fixture.lease_one().await.id, id);
 }
 
-pub(in crate::backend) async fn only_a_call_that_waits_for_its_lock_is_made_due(fixture: StoreFixture) {
+pub(in crate::backend) async fn only_job_waiting_for_lock_is_made_due(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(LONG, false)).await;
     fixture.make_due(id).await;
@@ -35,14 +35,14 @@ pub(in crate::backend) async fn only_a_call_that_waits_for_its_lock_is_made_due(
     assert_eq!(fixture.lease_one().await.id, id);
 }
 
-pub(in crate::backend) async fn only_the_first_call_of_a_group_is_made_due(fixture: StoreFixture) {
+pub(in crate::backend) async fn only_first_job_of_group_is_made_due(fixture: StoreFixture) {
     fixture.delayed("a").await;
     let second = fixture.delayed("a").await;
     fixture.make_due(second).await;
     assert_eq!(fixture.lease_due(1).await, []);
 }
 
-pub(in crate::backend) async fn a_call_that_does_not_wait_is_not_made_due(fixture: StoreFixture) {
+pub(in crate::backend) async fn ended_running_or_unknown_job_is_not_made_due(fixture: StoreFixture) {
     let dead = fixture.dead("a").await;
     let done = fixture.due("b").await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
@@ -55,7 +55,7 @@ pub(in crate::backend) async fn a_call_that_does_not_wait_is_not_made_due(fixtur
     assert_eq!(fixture.counts().await, [0, 0, 1, 1]);
 }
 
-pub(in crate::backend) async fn upcoming_calls_are_the_next_ones_that_wait_for_their_locks(fixture: StoreFixture) {
+pub(in crate::backend) async fn upcoming_lists_next_jobs_waiting_for_locks(fixture: StoreFixture) {
     let wait = async |group: &str, seconds: u64| {
         let delay = Duration::from_secs(seconds);
         fixture.stored(NewJob { delay, ..call(group) }).await
@@ -75,7 +75,7 @@ pub(in crate::backend) async fn upcoming_calls_are_the_next_ones_that_wait_for_t
     assert_eq!(upcoming, [(sooner, "sooner"), (later, "later")]);
 }
 
-pub(in crate::backend) async fn upcoming_calls_are_not_returned_when_enough_are_due(fixture: StoreFixture) {
+pub(in crate::backend) async fn upcoming_is_empty_when_enough_jobs_are_due(fixture: StoreFixture) {
     fixture.delayed("a").await;
     fixture.due("b").await;
     assert_eq!(fixture.lease(&request(1, LONG)).await.upcoming, []);
@@ -84,7 +84,7 @@ pub(in crate::backend) async fn upcoming_calls_are_not_returned_when_enough_are_
     assert_eq!((leases.leased.len(), leases.upcoming.len()), (1, 1));
 }
 
-pub(in crate::backend) async fn at_most_the_requested_number_of_upcoming_calls_is_returned(fixture: StoreFixture) {
+pub(in crate::backend) async fn upcoming_respects_limit(fixture: StoreFixture) {
     for group in 0..12 {
         fixture.delayed(&group.to_string()).await;
     }
@@ -96,7 +96,7 @@ pub(in crate::backend) async fn at_most_the_requested_number_of_upcoming_calls_i
     assert_eq!(fixture.lease(&none).await.upcoming, []);
 }
 
-pub(in crate::backend) async fn the_newest_waiting_calls_are_returned_on_request(fixture: StoreFixture) {
+pub(in crate::backend) async fn upcoming_lists_newest_jobs_on_request(fixture: StoreFixture) {
     let mut ids = Vec::new();
     for group in ["a", "b", "c"] {
         ids.push(fixture.delayed(group).await);

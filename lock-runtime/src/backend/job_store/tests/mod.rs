@@ -272,103 +272,103 @@ async fn soon<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
 macro_rules! conformance {
     ($fixture:path) => {
         $crate::backend::job_store::tests::conformance! { @ $fixture;
-            enqueuing: a_leased_call_equals_the_stored_one
-                a_repeated_request_stores_a_call_once
-                a_leased_call_is_not_stored_again
-                a_call_that_has_ended_is_not_stored_again
-                a_full_queue_returns_its_number_of_calls
-                the_limit_counts_running_calls_but_not_dead_ones
-                a_repeated_request_succeeds_when_the_queue_is_full
-                namespaces_have_separate_calls
-                a_payload_of_a_megabyte_is_stored
-                a_withdrawn_call_is_not_stored_by_a_late_request
-                a_job_is_withdrawn_unless_it_runs;
-            order: calls_of_one_group_run_in_the_order_in_which_they_were_stored
-                only_the_first_call_of_a_group_can_be_leased
-                different_groups_run_at_the_same_time
-                the_oldest_due_call_is_leased_first
-                a_group_waits_for_the_next_attempt_of_its_first_call
-                a_call_stays_the_first_of_its_group_until_it_has_ended
+            enqueuing: leased_job_equals_enqueued_job
+                repeated_enqueue_stores_job_once
+                repeated_enqueue_leaves_leased_job_unchanged
+                repeated_enqueue_does_not_revive_ended_job
+                full_queue_reports_its_length
+                limit_counts_running_jobs_but_not_dead_letters
+                repeated_enqueue_succeeds_when_queue_is_full
+                namespaces_have_separate_jobs
+                megabyte_payload_is_stored
+                late_enqueue_does_not_revive_withdrawn_job
+                job_is_withdrawn_unless_running;
+            order: jobs_of_group_run_in_enqueue_order
+                only_first_job_of_group_is_leased
+                different_groups_run_concurrently
+                oldest_due_job_is_leased_first
+                group_waits_for_retry_of_its_first_job
+                job_stays_first_in_group_until_it_ends
                 groups_differ_by_any_byte
-                the_next_call_can_be_leased_when_the_one_before_is_done
-                the_next_call_can_be_leased_when_the_one_before_is_dead
-                the_next_call_can_be_leased_when_the_one_before_is_cancelled
-                the_next_call_can_be_leased_when_the_one_before_has_no_attempt_left
-                the_first_try_after_another_call_is_early_and_costs_no_attempt
-                cancelling_a_call_in_the_middle_does_not_start_the_next_one
-                a_group_keeps_its_order_when_calls_end_at_random;
-            leasing: an_empty_store_leases_nothing
-                as_many_calls_are_leased_as_there_are_tokens
-                the_same_tokens_get_the_same_calls
-                a_call_is_not_leased_before_its_time
-                an_expired_lease_counts_as_an_attempt_unless_it_is_the_first
-                a_lease_that_expires_before_the_start_uses_no_attempt
-                an_extended_lease_does_not_expire
-                an_ended_lease_is_not_extended
-                a_call_whose_workers_stop_each_time_dies
-                the_next_poll_is_when_a_lease_expires_or_a_call_is_due
-                after_an_expired_lease_a_call_does_not_wait_for_its_lock
-                the_calls_of_many_expired_leases_are_all_leased_again;
-            results: a_done_call_has_ended
-                done_by_a_former_worker_counts_while_the_call_waits
-                done_by_a_former_worker_counts_while_another_worker_runs_the_call
-                done_by_a_former_worker_counts_when_the_call_is_dead
-                a_former_worker_whose_body_did_not_begin_gives_its_attempt_back
-                other_results_of_a_former_worker_are_ignored
-                a_result_for_an_ended_call_is_ignored
-                a_result_with_an_unknown_token_is_ignored
-                the_next_attempt_comes_after_its_delay
-                a_call_is_dead_after_its_last_attempt
-                a_call_that_is_handed_back_keeps_its_time_and_its_attempts
-                a_dead_call_has_a_cause_and_an_error
-                a_repeated_result_counts_once;
-            unsupported: an_unsupported_call_is_shown_to_other_workers_and_leased_by_its_id
-                an_unsupported_call_stays_first_and_keeps_its_attempts
-                each_unsupported_call_is_shown_once
-                a_call_that_is_unsupported_for_too_long_is_dead_when_every_worker_has_checked_it
-                an_unsupported_call_is_cancelled
-                unsupported_calls_count_as_stored;
-            making_due: a_call_whose_lock_may_be_free_can_be_leased_before_its_time
-                an_early_call_that_is_handed_back_waits_for_its_time_again
-                only_a_call_that_waits_for_its_lock_is_made_due
-                only_the_first_call_of_a_group_is_made_due
-                a_call_that_does_not_wait_is_not_made_due
-                upcoming_calls_are_the_next_ones_that_wait_for_their_locks
-                upcoming_calls_are_not_returned_when_enough_are_due
-                at_most_the_requested_number_of_upcoming_calls_is_returned
-                the_newest_waiting_calls_are_returned_on_request;
-            administration: a_waiting_call_is_cancelled
-                a_running_call_is_not_cancelled
-                cancelling_a_dead_call_deletes_it
-                cancelling_an_unknown_call_finds_nothing
-                a_repeated_cancellation_has_the_same_result
-                a_call_whose_lease_has_expired_is_cancelled
-                a_dead_call_that_is_retried_is_the_last_of_its_group
-                a_dead_call_that_is_retried_has_all_its_attempts
-                only_a_dead_call_is_retried
-                dead_calls_are_retried_in_the_order_in_which_they_died
-                dead_calls_are_deleted
-                at_most_the_requested_number_of_dead_calls_is_swept
-                calls_that_died_later_are_not_swept;
-            listing: a_call_is_found_in_every_state
-                an_end_is_cached
-                calls_are_counted_by_state
-                the_age_of_the_oldest_due_call_is_returned
-                waiting_calls_are_listed_by_their_time
-                running_calls_are_listed_with_their_workers
-                dead_calls_are_listed_the_latest_first
-                a_page_has_at_most_the_requested_length
-                later_pages_are_as_complete_as_the_first
-                the_page_after_the_last_one_is_empty;
-            notifications: a_job_notifies_the_workers
-                a_call_that_is_made_due_notifies_the_workers
-                a_result_notifies_the_workers_on_request
-                a_cancellation_notifies_the_workers_of_the_next_call
-                a_call_that_is_retried_notifies_the_workers
-                the_end_of_a_call_is_announced
-                the_death_of_a_call_is_announced
-                a_cancellation_is_announced
-                the_death_after_the_last_expired_lease_is_announced;
+                next_job_is_leased_after_success
+                next_job_is_leased_after_dead_letter
+                next_job_is_leased_after_cancellation
+                next_job_is_leased_after_last_attempt
+                next_job_is_leased_early_with_restarted_delay
+                cancelling_middle_job_does_not_start_next_job
+                group_keeps_order_under_random_operations;
+            leasing: empty_store_leases_nothing
+                one_job_is_leased_per_token
+                repeated_request_leases_same_jobs
+                job_is_not_leased_before_it_is_due
+                expired_lease_uses_attempt_except_first_time
+                lease_expiring_before_start_uses_no_attempt
+                extended_lease_does_not_expire
+                ended_lease_is_not_extended
+                job_whose_leases_keep_expiring_becomes_dead_letter
+                next_poll_is_at_lease_expiry_or_due_time
+                job_with_expired_lease_cannot_be_made_due
+                many_expired_leases_are_all_leased_again;
+            results: successful_job_is_removed
+                late_success_counts_while_job_waits
+                late_success_counts_while_another_worker_runs_job
+                late_success_counts_for_dead_letter
+                late_postponement_refunds_attempt
+                other_late_results_are_ignored
+                result_for_ended_job_is_ignored
+                result_with_unknown_token_is_ignored
+                next_attempt_waits_for_its_delay
+                job_is_dead_after_last_attempt
+                returned_job_keeps_due_time_and_attempts
+                dead_letter_has_cause_and_error
+                repeated_result_counts_once;
+            unsupported: unsupported_job_is_reported_and_leased_by_id
+                unsupported_job_stays_first_and_keeps_attempts
+                each_unsupported_job_is_reported_once
+                long_unsupported_job_dies_after_every_worker_checked_it
+                unsupported_job_is_cancelled
+                unsupported_jobs_count_toward_limit;
+            making_due: job_made_due_is_leased_early
+                returned_early_job_waits_for_due_time_again
+                only_job_waiting_for_lock_is_made_due
+                only_first_job_of_group_is_made_due
+                ended_running_or_unknown_job_is_not_made_due
+                upcoming_lists_next_jobs_waiting_for_locks
+                upcoming_is_empty_when_enough_jobs_are_due
+                upcoming_respects_limit
+                upcoming_lists_newest_jobs_on_request;
+            administration: waiting_job_is_cancelled
+                running_job_is_not_cancelled
+                cancelling_dead_letter_deletes_it
+                cancelling_unknown_or_finished_job_finds_nothing
+                cancellation_is_idempotent
+                job_with_expired_lease_is_cancelled
+                retried_dead_letter_goes_last_in_its_group
+                retried_dead_letter_gets_all_attempts_back
+                only_dead_letter_is_retried
+                dead_letters_are_retried_in_order_of_death
+                purge_deletes_only_dead_letters
+                sweep_respects_limit
+                sweep_skips_dead_letters_after_cutoff;
+            listing: job_is_found_in_every_state
+                outcome_of_ended_job_is_remembered
+                jobs_are_counted_by_state
+                counts_include_age_of_oldest_due_job
+                waiting_jobs_are_listed_by_due_time
+                running_jobs_are_listed_with_their_workers
+                dead_letters_are_listed_latest_first
+                page_respects_limit
+                pages_add_up_to_full_list
+                page_past_end_is_empty;
+            notifications: enqueue_notifies_workers
+                make_due_notifies_workers
+                result_notifies_workers_on_request
+                cancellation_notifies_workers_of_next_job
+                retry_notifies_workers
+                success_notifies_waiters
+                dead_letter_notifies_waiters
+                cancellation_notifies_waiters
+                last_expired_lease_notifies_waiters;
         }
     };
     (@ $fixture:path; $($group:ident: $($name:ident)+;)+) => {

@@ -31,7 +31,7 @@ async fn expect_message(mut subscription: Box<dyn Subscription>) {
         .expect("a message arrives");
 }
 
-pub(in crate::backend) async fn a_job_notifies_the_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn enqueue_notifies_workers(fixture: StoreFixture) {
     let subscription = fixture.subscribe_jobs().await;
     fixture.due("a").await;
     expect_message(subscription).await;
@@ -40,14 +40,14 @@ pub(in crate::backend) async fn a_job_notifies_the_workers(fixture: StoreFixture
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_call_that_is_made_due_notifies_the_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn make_due_notifies_workers(fixture: StoreFixture) {
     let id = fixture.delayed("a").await;
     let subscription = fixture.subscribe_jobs().await;
     fixture.make_due(id).await;
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_result_notifies_the_workers_on_request(fixture: StoreFixture) {
+pub(in crate::backend) async fn result_notifies_workers_on_request(fixture: StoreFixture) {
     fixture.due("a").await;
     fixture.due("a").await;
     for result in [JobResult::HandedBack, again(Duration::ZERO, true), JobResult::Done] {
@@ -63,7 +63,7 @@ pub(in crate::backend) async fn a_result_notifies_the_workers_on_request(fixture
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_cancellation_notifies_the_workers_of_the_next_call(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancellation_notifies_workers_of_next_job(fixture: StoreFixture) {
     let first = fixture.delayed("a").await;
     fixture.delayed("a").await;
     let subscription = fixture.subscribe_jobs().await;
@@ -74,21 +74,21 @@ pub(in crate::backend) async fn a_cancellation_notifies_the_workers_of_the_next_
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_call_that_is_retried_notifies_the_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn retry_notifies_workers(fixture: StoreFixture) {
     let id = fixture.dead("a").await;
     let subscription = fixture.subscribe_jobs().await;
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn the_end_of_a_call_is_announced(fixture: StoreFixture) {
+pub(in crate::backend) async fn success_notifies_waiters(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let subscription = fixture.subscribe_end(id).await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn the_death_of_a_call_is_announced(fixture: StoreFixture) {
+pub(in crate::backend) async fn dead_letter_notifies_waiters(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let subscription = fixture.subscribe_end(id).await;
     fixture
@@ -97,14 +97,14 @@ pub(in crate::backend) async fn the_death_of_a_call_is_announced(fixture: StoreF
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_cancellation_is_announced(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancellation_notifies_waiters(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let subscription = fixture.subscribe_end(id).await;
     fixture.store.cancel(id, TIMEOUT).await.unwrap();
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn the_death_after_the_last_expired_lease_is_announced(fixture: StoreFixture) {
+pub(in crate::backend) async fn last_expired_lease_notifies_waiters(fixture: StoreFixture) {
     let max_attempts = 1;
     let id = fixture
         .stored(NewJob {

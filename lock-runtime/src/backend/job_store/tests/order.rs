@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::backend::job_store::Cancellation;
 
-pub(in crate::backend) async fn calls_of_one_group_run_in_the_order_in_which_they_were_stored(fixture: StoreFixture) {
+pub(in crate::backend) async fn jobs_of_group_run_in_enqueue_order(fixture: StoreFixture) {
     let mut stored = Vec::new();
     for _ in 0..12 {
         stored.push(fixture.due("a").await);
@@ -19,7 +19,7 @@ pub(in crate::backend) async fn calls_of_one_group_run_in_the_order_in_which_the
     assert_eq!(run, stored);
 }
 
-pub(in crate::backend) async fn only_the_first_call_of_a_group_can_be_leased(fixture: StoreFixture) {
+pub(in crate::backend) async fn only_first_job_of_group_is_leased(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     fixture.due("a").await;
     fixture.due("a").await;
@@ -27,7 +27,7 @@ pub(in crate::backend) async fn only_the_first_call_of_a_group_can_be_leased(fix
     assert_eq!(fixture.lease_due(10).await, []);
 }
 
-pub(in crate::backend) async fn different_groups_run_at_the_same_time(fixture: StoreFixture) {
+pub(in crate::backend) async fn different_groups_run_concurrently(fixture: StoreFixture) {
     let mut stored = Vec::new();
     for group in ["a", "b", "c"] {
         stored.push(fixture.due(group).await);
@@ -39,7 +39,7 @@ pub(in crate::backend) async fn different_groups_run_at_the_same_time(fixture: S
     assert_eq!(job, stored);
 }
 
-pub(in crate::backend) async fn the_oldest_due_call_is_leased_first(fixture: StoreFixture) {
+pub(in crate::backend) async fn oldest_due_job_is_leased_first(fixture: StoreFixture) {
     let mut stored = Vec::new();
     for group in ["c", "a", "b"] {
         stored.push(fixture.due(group).await);
@@ -49,7 +49,7 @@ pub(in crate::backend) async fn the_oldest_due_call_is_leased_first(fixture: Sto
     assert_eq!(leased_ids(&fixture.lease_due(2).await), stored[2..]);
 }
 
-pub(in crate::backend) async fn a_group_waits_for_the_next_attempt_of_its_first_call(fixture: StoreFixture) {
+pub(in crate::backend) async fn group_waits_for_retry_of_its_first_job(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(LONG, false)).await;
@@ -57,7 +57,7 @@ pub(in crate::backend) async fn a_group_waits_for_the_next_attempt_of_its_first_
     assert_eq!(fixture.record(first).await.state, JobState::Delayed);
 }
 
-pub(in crate::backend) async fn a_call_stays_the_first_of_its_group_until_it_has_ended(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_stays_first_in_group_until_it_ends(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     let second = fixture.due("a").await;
     fixture
@@ -142,20 +142,20 @@ async fn is_next(fixture: &StoreFixture, id: Uuid) {
     assert!(job.early > LONG / 2, "{:?}", job.early);
 }
 
-pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_is_done(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_job_is_leased_after_success(fixture: StoreFixture) {
     let (first, second) = two(&fixture).await;
     assert_eq!(fixture.lease_due(1).await, []);
     fixture.settle(&first, JobResult::Done).await;
     is_next(&fixture, second).await;
 }
 
-pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_is_dead(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_job_is_leased_after_dead_letter(fixture: StoreFixture) {
     let (first, second) = two(&fixture).await;
     fixture.settle(&first, dead("failed", "no luck")).await;
     is_next(&fixture, second).await;
 }
 
-pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_is_cancelled(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_job_is_leased_after_cancellation(fixture: StoreFixture) {
     let first = fixture.delayed("a").await;
     let second = fixture.delayed("a").await;
     assert_eq!(fixture.lease_due(1).await, []);
@@ -166,9 +166,7 @@ pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_
     is_next(&fixture, second).await;
 }
 
-pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_has_no_attempt_left(
-    fixture: StoreFixture,
-) {
+pub(in crate::backend) async fn next_job_is_leased_after_last_attempt(fixture: StoreFixture) {
     let max_attempts = 1;
     let first = fixture
         .stored(NewJob {
@@ -183,7 +181,7 @@ pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_
     is_next(&fixture, second).await;
 }
 
-pub(in crate::backend) async fn the_first_try_after_another_call_is_early_and_costs_no_attempt(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_job_is_leased_early_with_restarted_delay(fixture: StoreFixture) {
     fixture.due("a").await;
     let delay = Duration::from_secs(1);
     let second = fixture.stored(NewJob { delay, ..call("a") }).await;
@@ -202,7 +200,7 @@ pub(in crate::backend) async fn the_first_try_after_another_call_is_early_and_co
     );
 }
 
-pub(in crate::backend) async fn cancelling_a_call_in_the_middle_does_not_start_the_next_one(fixture: StoreFixture) {
+pub(in crate::backend) async fn cancelling_middle_job_does_not_start_next_job(fixture: StoreFixture) {
     let first = fixture.delayed("a").await;
     let second = fixture.due("a").await;
     fixture.due("a").await;
@@ -211,7 +209,7 @@ pub(in crate::backend) async fn cancelling_a_call_in_the_middle_does_not_start_t
     assert_eq!(fixture.record(first).await.state, JobState::Delayed);
 }
 
-pub(in crate::backend) async fn a_group_keeps_its_order_when_calls_end_at_random(fixture: StoreFixture) {
+pub(in crate::backend) async fn group_keeps_order_under_random_operations(fixture: StoreFixture) {
     let mut random = fastrand::Rng::with_seed(7);
     let mut expected: Vec<Uuid> = Vec::new();
     let mut dead_ones = Vec::new();

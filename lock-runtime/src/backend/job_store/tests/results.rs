@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(in crate::backend) async fn a_done_call_has_ended(fixture: StoreFixture) {
+pub(in crate::backend) async fn successful_job_is_removed(fixture: StoreFixture) {
     fixture.due("a").await;
     let job = fixture.lease_one().await;
     assert_eq!(fixture.settle(&job, JobResult::Done).await, SettleReply::Settled);
@@ -11,7 +11,7 @@ pub(in crate::backend) async fn a_done_call_has_ended(fixture: StoreFixture) {
     assert_eq!(fixture.lease(&request(1, LONG)).await, LeasedJobs::default());
 }
 
-pub(in crate::backend) async fn done_by_a_former_worker_counts_while_the_call_waits(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_success_counts_while_job_waits(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let second = fixture.due("a").await;
     let former = fixture.abandon(id).await;
@@ -23,9 +23,7 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_while_the_call_wa
     assert_eq!(leased_ids(&fixture.lease_due(5).await), [second]);
 }
 
-pub(in crate::backend) async fn done_by_a_former_worker_counts_while_another_worker_runs_the_call(
-    fixture: StoreFixture,
-) {
+pub(in crate::backend) async fn late_success_counts_while_another_worker_runs_job(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let second = fixture.due("a").await;
     let former = fixture.abandon(id).await;
@@ -42,7 +40,7 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_while_another_wor
     assert_eq!(fixture.lease_one().await.id, second);
 }
 
-pub(in crate::backend) async fn done_by_a_former_worker_counts_when_the_call_is_dead(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_success_counts_for_dead_letter(fixture: StoreFixture) {
     let max_attempts = 1;
     let id = fixture
         .stored(NewJob {
@@ -56,7 +54,7 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_when_the_call_is_
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
-pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_its_attempt_back(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture
         .settle(&fixture.lease_one().await, again(Duration::ZERO, false))
@@ -78,7 +76,7 @@ pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_i
     assert!(fixture.extend(&present, LONG).await);
 }
 
-pub(in crate::backend) async fn other_results_of_a_former_worker_are_ignored(fixture: StoreFixture) {
+pub(in crate::backend) async fn other_late_results_are_ignored(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
@@ -89,7 +87,7 @@ pub(in crate::backend) async fn other_results_of_a_former_worker_are_ignored(fix
     assert!(fixture.extend(&present, LONG).await);
 }
 
-pub(in crate::backend) async fn a_result_for_an_ended_call_is_ignored(fixture: StoreFixture) {
+pub(in crate::backend) async fn result_for_ended_job_is_ignored(fixture: StoreFixture) {
     fixture.due("a").await;
     let job = fixture.lease_one().await;
     fixture.settle(&job, JobResult::Done).await;
@@ -100,7 +98,7 @@ pub(in crate::backend) async fn a_result_for_an_ended_call_is_ignored(fixture: S
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
-pub(in crate::backend) async fn a_result_with_an_unknown_token_is_ignored(fixture: StoreFixture) {
+pub(in crate::backend) async fn result_with_unknown_token_is_ignored(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     for result in [dead("failed", "no luck"), again(LONG, true), JobResult::HandedBack] {
         assert_eq!(
@@ -113,7 +111,7 @@ pub(in crate::backend) async fn a_result_with_an_unknown_token_is_ignored(fixtur
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
 }
 
-pub(in crate::backend) async fn the_next_attempt_comes_after_its_delay(fixture: StoreFixture) {
+pub(in crate::backend) async fn next_attempt_waits_for_its_delay(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let job = fixture.lease_one().await;
     let delay = Duration::from_millis(200);
@@ -128,7 +126,7 @@ pub(in crate::backend) async fn the_next_attempt_comes_after_its_delay(fixture: 
     assert_eq!((job.id, job.attempts_made, job.early), (id, 1, Duration::ZERO));
 }
 
-pub(in crate::backend) async fn a_call_is_dead_after_its_last_attempt(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_is_dead_after_last_attempt(fixture: StoreFixture) {
     let max_attempts = 2;
     let id = fixture
         .stored(NewJob {
@@ -156,7 +154,7 @@ pub(in crate::backend) async fn a_call_is_dead_after_its_last_attempt(fixture: S
     assert_eq!(fixture.lease(&request(1, LONG)).await, LeasedJobs::default());
 }
 
-pub(in crate::backend) async fn a_call_that_is_handed_back_keeps_its_time_and_its_attempts(fixture: StoreFixture) {
+pub(in crate::backend) async fn returned_job_keeps_due_time_and_attempts(fixture: StoreFixture) {
     let due = fixture.due("a").await;
     let delayed = fixture.delayed("b").await;
     let planned = fixture.record(delayed).await.at;
@@ -171,7 +169,7 @@ pub(in crate::backend) async fn a_call_that_is_handed_back_keeps_its_time_and_it
     assert_eq!(job[0].attempts_made, 0);
 }
 
-pub(in crate::backend) async fn a_dead_call_has_a_cause_and_an_error(fixture: StoreFixture) {
+pub(in crate::backend) async fn dead_letter_has_cause_and_error(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let job = fixture.lease_one().await;
     let before = fixture.count().await.now;
@@ -187,7 +185,7 @@ pub(in crate::backend) async fn a_dead_call_has_a_cause_and_an_error(fixture: St
     assert!((before..=fixture.count().await.now).contains(&record.at));
 }
 
-pub(in crate::backend) async fn a_repeated_result_counts_once(fixture: StoreFixture) {
+pub(in crate::backend) async fn repeated_result_counts_once(fixture: StoreFixture) {
     let twice = async |result: JobResult| {
         let id = fixture.due("a").await;
         let job = fixture.lease_one().await;

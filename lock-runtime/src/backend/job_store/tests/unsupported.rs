@@ -7,9 +7,7 @@ fn position(calls: &[UnsupportedJob]) -> u64 {
     calls.last().expect("a job is reported").position
 }
 
-pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_and_leased_by_its_id(
-    fixture: StoreFixture,
-) {
+pub(in crate::backend) async fn unsupported_job_is_reported_and_leased_by_id(fixture: StoreFixture) {
     let id = fixture.unsupported("a").await;
     let before = fixture.count().await.now;
     let record = fixture.record(id).await;
@@ -52,7 +50,7 @@ pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_an
     assert_eq!((late.leased, late.unsupported), (Vec::new(), Vec::new()));
 }
 
-pub(in crate::backend) async fn an_unsupported_call_stays_first_and_keeps_its_attempts(fixture: StoreFixture) {
+pub(in crate::backend) async fn unsupported_job_stays_first_and_keeps_attempts(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     let second = fixture.due("a").await;
     for _ in 0..10 {
@@ -83,7 +81,7 @@ pub(in crate::backend) async fn an_unsupported_call_stays_first_and_keeps_its_at
     assert_eq!(fixture.lease_one().await.id, second);
 }
 
-pub(in crate::backend) async fn each_unsupported_call_is_shown_once(fixture: StoreFixture) {
+pub(in crate::backend) async fn each_unsupported_job_is_reported_once(fixture: StoreFixture) {
     let mut calls = Vec::new();
     for group in 0..5 {
         calls.push(fixture.unsupported(&group.to_string()).await);
@@ -115,9 +113,7 @@ pub(in crate::backend) async fn each_unsupported_call_is_shown_once(fixture: Sto
     assert_eq!(again.iter().map(|call| call.id).collect::<Vec<_>>(), [calls[4]]);
 }
 
-pub(in crate::backend) async fn a_call_that_is_unsupported_for_too_long_is_dead_when_every_worker_has_checked_it(
-    fixture: StoreFixture,
-) {
+pub(in crate::backend) async fn long_unsupported_job_dies_after_every_worker_checked_it(fixture: StoreFixture) {
     let id = fixture.unsupported("a").await;
     let next = fixture.due("a").await;
     fixture.after(SHORT).await;
@@ -144,7 +140,7 @@ pub(in crate::backend) async fn a_call_that_is_unsupported_for_too_long_is_dead_
     assert_eq!(fixture.record(id).await.cause, None);
 }
 
-pub(in crate::backend) async fn an_unsupported_call_is_cancelled(fixture: StoreFixture) {
+pub(in crate::backend) async fn unsupported_job_is_cancelled(fixture: StoreFixture) {
     let id = fixture.unsupported("a").await;
     let next = fixture.due("a").await;
     assert_eq!(
@@ -156,7 +152,7 @@ pub(in crate::backend) async fn an_unsupported_call_is_cancelled(fixture: StoreF
     assert_eq!(fixture.lease_one().await.id, next);
 }
 
-pub(in crate::backend) async fn unsupported_calls_count_as_stored(fixture: StoreFixture) {
+pub(in crate::backend) async fn unsupported_jobs_count_toward_limit(fixture: StoreFixture) {
     fixture.unsupported("a").await;
     fixture.unsupported("b").await;
     let count = fixture.count().await.counts;

@@ -15,7 +15,7 @@ async fn fixture() -> StoreFixture {
 }
 
 #[tokio::test]
-async fn a_named_store_lives_until_its_last_user_and_its_last_call() {
+async fn named_store_lives_while_it_has_users_or_jobs() {
     const TIMEOUT: Duration = Duration::from_secs(10);
     let named = || MemoryBackend::named("it-has-calls");
     let store = {

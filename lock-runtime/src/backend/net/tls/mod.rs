@@ -137,7 +137,7 @@ mod tests {
     use crate::LockManager;
 
     #[tokio::test]
-    async fn without_the_feature_tls_the_error_says_what_to_write_in_cargo_toml() {
+    async fn error_without_tls_feature_names_feature() {
         let error = LockManager::connect("rediss://localhost").await.unwrap_err();
         assert!(error.to_string().contains("features = [\"tls-ring\"]"), "{error}");
     }

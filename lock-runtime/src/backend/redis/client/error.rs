@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn an_error_reply_means_that_nothing_was_applied() {
+    fn error_reply_means_not_applied() {
         for code in ["OOM", "NOREPLICAS", "MISCONF", "BUSY", "NOAUTH", "WRONGTYPE"] {
             assert_eq!(classify(server(code)).applied, Applied::No, "{code}");
         }
     }
 
     #[test]
-    fn errors_inside_a_script_are_recognized_from_every_server() {
+    fn script_errors_are_recognized_across_server_versions() {
         let refused = |code: &str, text: &str| redis::make_extension_error(code.to_owned(), Some(text.to_owned()));
         for (code, text, means) in [
             // Redis 6.2.5, 7.0.15, Valkey 8.1.8.
@@ -231,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn after_an_error_of_a_proxy_the_result_is_unknown() {
+    fn result_is_unknown_after_proxy_error() {
         assert_eq!(classify(server("UPSTREAM")).applied, Applied::Unknown);
     }
 
     #[test]
-    fn after_a_broken_connection_the_result_is_unknown() {
+    fn result_is_unknown_after_broken_connection() {
         let broken = RedisError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
         assert_eq!(classify(broken).applied, Applied::Unknown);
         let refused = RedisError::from(std::io::Error::from(std::io::ErrorKind::ConnectionRefused));

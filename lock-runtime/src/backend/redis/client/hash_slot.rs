@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_those_of_the_specification() {
+    fn slots_match_specification() {
         // Appendix A of the specification: the reference value of the CRC.
         assert_eq!(crc16(b"123456789"), 0x31C3);
         assert_eq!(slot("foo"), 12_182);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_has_a_tag() {
+    fn every_slot_has_hash_tag() {
         for number in 0..SLOTS {
             assert_eq!(slot(&tag_of(number)), number);
         }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_commands_follow_from_the_server_and_its_version() {
+    fn native_commands_depend_on_server_and_version() {
         let with = |conditional_delete| Some(NativeCommands { conditional_delete });
         for (server, version, expected) in [
             ("redis", "6.2.5", None),

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unexpected_reply_is_refused() {
+    fn unexpected_reply_is_rejected() {
         let strange = [
             Value::Nil,
             Value::Okay,

@@ -249,7 +249,7 @@ mod tests {
     use crate::Fence;
 
     #[test]
-    fn a_new_fence_is_above_all_counters() {
+    fn new_fence_is_above_highest_counter() {
         assert!(above(Fence::from(7)) > Fence::from(7));
     }
 }

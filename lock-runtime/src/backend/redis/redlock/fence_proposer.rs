@@ -72,7 +72,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000_000;
 
     #[tokio::test(start_paused = true)]
-    async fn proposals_follow_the_servers_time_and_always_grow() {
+    async fn proposals_follow_server_time_and_always_increase() {
         let proposals = FenceProposals::new(Clock::Paused);
         assert_eq!(proposals.next(), 1);
         advance(Duration::from_secs(1)).await;
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_reply_does_not_set_proposals_back() {
+    async fn late_reply_does_not_lower_proposals() {
         let proposals = FenceProposals::new(Clock::Paused);
         proposals.observe_time(NOW);
         proposals.observe_time(NOW - 500);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wrong_time_is_corrected() {
+    async fn reset_corrects_wrong_server_time() {
         let proposals = FenceProposals::new(Clock::Paused);
         proposals.observe_time(NOW * 2);
         assert_eq!(proposals.next(), NOW * 2);

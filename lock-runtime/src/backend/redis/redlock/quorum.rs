@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_grants_has_the_lock_and_the_largest_fence() {
+    fn majority_of_grants_wins_with_largest_fence() {
         assert_eq!(vote_count(3, [granted(7)]).result(), None);
         let two = vote_count(3, [granted(7), none(), granted(6)]);
         let result = VoteResult::Granted(GrantedVotes {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proposal_is_the_fence_if_it_counts_on_a_majority() {
+    fn proposal_becomes_fence_if_majority_accepts_it() {
         let all = grants(5, [counted(30), counted(10), none(), counted(20)]);
         assert!(all.is_counted);
         assert_eq!((all.highest_fence, all.time), (PROPOSAL, 10));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_is_too_high_if_a_smaller_counter_refuses_it() {
+    fn proposal_is_too_high_if_smaller_counter_refuses_it() {
         assert!(grants(3, [counted(30), granted(4)]).is_too_high);
         let both = grants(3, [granted_at(3, 40), granted_at(4, 50)]);
         assert!(both.is_too_high);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_for_another_claim_is_certain_before_all_have_voted() {
+    fn majority_for_other_claim_decides_before_all_votes() {
         let two = vote_count(3, [busy("a", Some(4)), busy("a", Some(2))]);
         assert_eq!(two.result(), Some(held_by("a", Some(4))));
         assert_eq!(vote_count(3, [busy("a", Some(4)), granted(1)]).result(), None);
@@ -417,13 +417,13 @@ mod tests {
     }
 
     #[test]
-    fn votes_for_three_claims_are_a_split() {
+    fn votes_for_three_claims_are_split() {
         let split = vote_count(3, [busy("a", Some(1)), busy("b", Some(1)), granted(1)]);
         assert_eq!(split.result(), Some(VoteResult::Split));
     }
 
     #[test]
-    fn a_server_that_has_not_replied_counts_for_no_rival() {
+    fn missing_reply_does_not_count_for_other_claim() {
         let unclear = vote_count(3, [busy("a", Some(3)), granted(1), none()]);
         assert_eq!(unclear.result(), Some(VoteResult::Split));
         let five = vote_count(5, [busy("a", Some(3)), busy("b", Some(1)), granted(1), none(), none()]);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_grants_without_another_holder_are_undecided() {
+    fn too_few_grants_without_other_holder_are_undecided() {
         let alone = vote_count(5, [granted(1), granted(2), none(), none()]);
         assert_eq!(alone.result(), None);
         assert_eq!(alone.final_result(), VoteResult::Undecided);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_free_when_enough_votes_of_others_have_expired() {
+    fn conflict_reports_time_until_majority_is_free() {
         let held = |votes| vote_count(3, votes).final_result();
         let (short, long, ever) = (Some(1), Some(9), None);
         // This claim has one vote and needs one more: the one that expires first.
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_needs_a_majority_and_fails_when_none_is_possible() {
+    fn renewal_needs_majority_and_fails_when_none_is_possible() {
         use Renewed::{Extended, Missing, Taken};
         assert_eq!(renewal(3, [Ok(Extended)]).result(), None);
         assert_eq!(renewal(3, [Ok(Extended), Ok(Taken)]).result(), None);
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_decides_the_result_of_a_release() {
+    fn majority_decides_result_of_release() {
         use Released::{Done, Missing, Taken};
         assert_eq!(release(3, [Ok(Done)]).result(), None);
         assert_eq!(release(3, [Ok(Done)]).final_result(), None);
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_remains_until_its_votes_are_no_majority() {
+    fn holder_is_reported_until_its_majority_expires() {
         let at = |value: &str, seconds: Option<u32>| {
             Ok(Some(HeldLock {
                 name: "job".to_owned(),
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_release_succeeds_if_one_server_deleted_the_lock_and_a_majority_replied() {
+    fn forced_release_needs_one_deletion_and_majority_of_replies() {
         assert_eq!(
             any_deleted(vec![Ok(false), Ok(true), Err(failure())], 2).ok(),
             Some(true)

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_known_ttl_counts_if_enough_servers_replied() {
+    fn longest_known_ttl_applies_if_enough_servers_reply() {
         for (servers, remember, forgot) in [
             (1, 0, 0),
             (3, 2, 0),
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_ttl_counts_if_too_few_servers_replied_and_no_longer_one_is_known() {
+    fn at_least_default_ttl_applies_if_too_few_servers_reply() {
         for (servers, remember, forgot) in [
             (3, 1, 0),
             (3, 0, 1),
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_records_the_longest_ttl_of_its_requests() {
+    fn guard_records_longest_requested_ttl() {
         let guard = guard(3);
         assert_eq!(guard.longest_ttl(), None);
         for (ttl, longest) in [(1, 1), (3_000, 3_000), (2_000, 3_000)] {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_suspended_server_is_not_used_until_its_delay_is_over() {
+    async fn suspended_server_is_unused_until_delay_ends() {
         let guard = guard(3);
         let locators: Vec<_> = guard.locators().collect();
         assert_eq!(locators.len(), 3);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn two_addresses_of_one_server_are_noticed() {
+    fn two_addresses_of_one_server_are_detected() {
         let guard = guard(3);
         assert_eq!(guard.record_run_id(0, "a"), None);
         assert_eq!(guard.record_run_id(0, "a"), None, "it is itself");

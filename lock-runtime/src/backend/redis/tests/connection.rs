@@ -6,7 +6,7 @@ use tokio::time::{Duration, timeout};
 use super::{LONG, NAME, Server, backend};
 
 #[tokio::test]
-async fn a_connection_is_alive_while_it_has_replies_to_requests_that_have_timed_out() {
+async fn late_replies_keep_connection_alive() {
     let server = Server::start();
     let backend = backend(&server);
     let deadline = backend.deadline(LONG).unwrap();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::*;
 
 #[tokio::test]
-async fn waiting_processes_get_the_lock_in_their_order() {
+async fn waiting_processes_get_lock_in_arrival_order() {
     let server = Server::start();
     let first = Process::new(&server).await;
     let mut last = fence(&first.acquire().await);
@@ -31,7 +31,7 @@ async fn waiting_processes_get_the_lock_in_their_order() {
 }
 
 #[tokio::test]
-async fn a_grant_has_the_grant_ttl_until_the_claim_sends_an_acquire() {
+async fn grant_has_grant_ttl_until_next_acquire() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -45,7 +45,7 @@ async fn a_grant_has_the_grant_ttl_until_the_claim_sends_an_acquire() {
 }
 
 #[tokio::test]
-async fn a_claim_that_missed_its_grant_finds_it_by_an_acquire() {
+async fn claim_recovers_missed_grant_by_acquiring() {
     let server = Server::start();
     let (holder, next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -64,7 +64,7 @@ async fn a_claim_that_missed_its_grant_finds_it_by_an_acquire() {
 }
 
 #[tokio::test]
-async fn a_grant_is_not_lost_when_the_waiting_future_is_dropped() {
+async fn grant_survives_drop_of_waiting_future() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -78,7 +78,7 @@ async fn a_grant_is_not_lost_when_the_waiting_future_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_repeated_release_does_not_end_the_next_lease() {
+async fn repeated_release_does_not_end_next_lease() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -125,7 +125,7 @@ async fn blocks_of_fences_never_overlap() {
 }
 
 #[tokio::test]
-async fn a_forced_release_on_the_server_grants_the_lock_to_the_first_waiter() {
+async fn forced_release_grants_lock_to_first_waiter() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -140,7 +140,7 @@ async fn a_forced_release_on_the_server_grants_the_lock_to_the_first_waiter() {
 }
 
 #[tokio::test]
-async fn the_first_waiter_gets_the_lock_from_a_server_without_memory() {
+async fn first_waiter_gets_lock_while_server_is_out_of_memory() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     let last = fence(&holder.acquire().await);
@@ -155,7 +155,7 @@ async fn the_first_waiter_gets_the_lock_from_a_server_without_memory() {
 }
 
 #[tokio::test]
-async fn a_lock_that_stays_taken_notifies_the_first_waiter() {
+async fn release_that_keeps_lock_taken_notifies_first_waiter() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -170,7 +170,7 @@ async fn a_lock_that_stays_taken_notifies_the_first_waiter() {
 }
 
 #[tokio::test]
-async fn many_processes_exclude_each_other_and_no_grant_is_lost() {
+async fn contending_processes_never_overlap_or_miss_grant() {
     const PROCESSES: u64 = 8;
     const TURNS: u64 = 50;
     let server = Server::start();

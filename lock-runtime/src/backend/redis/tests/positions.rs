@@ -4,7 +4,7 @@ use super::*;
 use crate::backend::Release;
 
 #[tokio::test]
-async fn an_expired_queue_position_is_skipped() {
+async fn expired_queue_position_is_skipped() {
     let server = Server::start();
     let (holder, dead, mut next) = (
         Process::new(&server).await,
@@ -33,7 +33,7 @@ async fn an_expired_queue_position_is_skipped() {
 }
 
 #[tokio::test]
-async fn a_repeated_release_wakes_the_next_waiter() {
+async fn repeated_release_wakes_next_waiter() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -47,7 +47,7 @@ async fn a_repeated_release_wakes_the_next_waiter() {
 }
 
 #[tokio::test]
-async fn a_dead_waiter_delays_the_next_one_by_its_grant_ttl() {
+async fn dead_waiter_delays_next_waiter_by_grant_ttl() {
     let server = Server::start();
     let (holder, dead, mut next) = (
         Process::new(&server).await,
@@ -96,7 +96,7 @@ async fn many_dead_waiters_are_skipped_at_once() {
 }
 
 #[tokio::test]
-async fn a_claim_that_gives_up_leaves_the_queue_and_releases_its_grant() {
+async fn abandoned_claim_leaves_queue_and_releases_its_grant() {
     let server = Server::start();
     let (holder, gone, mut next) = (
         Process::new(&server).await,
@@ -121,7 +121,7 @@ async fn a_claim_that_gives_up_leaves_the_queue_and_releases_its_grant() {
 }
 
 #[tokio::test]
-async fn the_queue_is_deleted_when_no_waiter_is_left() {
+async fn queue_expires_with_its_last_waiter() {
     let server = Server::start();
     let (holder, dead) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
@@ -151,7 +151,7 @@ async fn the_queue_is_deleted_when_no_waiter_is_left() {
 }
 
 #[tokio::test]
-async fn a_foreign_client_and_the_waiters_exclude_each_other() {
+async fn foreign_client_and_waiters_exclude_each_other() {
     let server = Server::start();
     let foreign = || server.run::<Option<String>>(&["SET", NAME, "foreign", "NX", "PX", "60000"]);
     let (first, mut second) = (Process::new(&server).await, Process::new(&server).await);
@@ -175,7 +175,7 @@ async fn a_foreign_client_and_the_waiters_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_foreign_value_under_the_name_of_the_queue_is_ignored() {
+async fn foreign_value_at_queue_key_is_ignored() {
     let server = Server::start();
     server.run::<()>(&["SET", QUEUE_KEY, "foreign"]);
     let (first, second) = (Process::new(&server).await, Process::new(&server).await);
@@ -190,7 +190,7 @@ async fn a_foreign_value_under_the_name_of_the_queue_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
+async fn lock_key_of_wrong_type_fails_waiters_too() {
     let server = Server::start();
     let process = Process::new(&server).await;
     server.run::<()>(&["RPUSH", NAME, "x"]);
@@ -211,7 +211,7 @@ async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
 }
 
 #[tokio::test]
-async fn locks_work_without_permissions_for_the_queue() {
+async fn locks_work_without_wait_queue_permissions() {
     let rules = [
         vec!["~lock:job", "~lock:distributed-lock:fence*", "&*", "+@all"],
         vec!["~*", "&*", "+@all", "-zadd", "-zrange", "-zrem"],
@@ -254,7 +254,7 @@ async fn locks_work_without_permissions_for_the_queue() {
 }
 
 #[tokio::test]
-async fn a_manager_uses_one_channel_for_all_claims_and_keeps_it_for_a_while() {
+async fn manager_reuses_one_channel_for_all_claims() {
     let server = Server::start();
     let channels = || server.run::<Vec<String>>(&["PUBSUB", "CHANNELS", "lock:distributed-lock:*"]);
     let backend = backend(&server);
@@ -271,7 +271,7 @@ async fn a_manager_uses_one_channel_for_all_claims_and_keeps_it_for_a_while() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_notified_of_a_broken_subscription_and_gets_its_grant_over_the_next_one() {
+async fn waiter_resubscribes_and_gets_grant_after_disconnect() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;

@@ -87,7 +87,7 @@ async fn settle(store: &dyn JobStore, (id, token): (Uuid, Uuid), result: &JobRes
 }
 
 #[tokio::test]
-async fn the_number_of_keys_does_not_grow_with_the_calls() {
+async fn number_of_keys_does_not_grow_with_jobs() {
     let (store, server) = calls();
     for number in 0..200 {
         let group = format!("{{group}}:{number}");
@@ -115,7 +115,7 @@ async fn the_number_of_keys_does_not_grow_with_the_calls() {
 }
 
 #[tokio::test]
-async fn a_worker_that_was_away_for_long_still_checks_unsupported_calls() {
+async fn long_absent_worker_still_checks_unsupported_jobs() {
     let (store, server) = calls();
     let lease = enqueue_and_lease(&*store, "a").await;
     let (cause, error) = ("unreadable".to_owned(), "no idea".to_owned());
@@ -132,7 +132,7 @@ async fn a_worker_that_was_away_for_long_still_checks_unsupported_calls() {
 }
 
 #[tokio::test]
-async fn all_keys_of_a_queue_are_in_one_slot() {
+async fn all_keys_of_queue_share_one_slot() {
     let backend = backend("redis://127.0.0.1:1");
     for namespace in ["", "lock:", "{shop}:", "}", "%7B", "a}b{c}", "ä"] {
         let calls = RedisJobStore::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
@@ -147,7 +147,7 @@ async fn all_keys_of_a_queue_are_in_one_slot() {
 }
 
 #[tokio::test]
-async fn a_result_whose_reply_was_lost_gets_the_same_reply_again() {
+async fn repeated_result_gets_same_reply() {
     let (store, _server) = calls();
     let lease = enqueue_and_lease(&*store, "a").await;
     for _ in 0..2 {
@@ -182,7 +182,7 @@ async fn a_result_whose_reply_was_lost_gets_the_same_reply_again() {
 }
 
 #[tokio::test]
-async fn a_late_lease_request_gets_no_other_call() {
+async fn late_lease_request_gets_no_other_job() {
     let (store, _server) = calls();
     for result in [JobResult::Done, again(LONG), JobResult::HandedBack] {
         let lease = enqueue_and_lease(&*store, "a").await;
@@ -197,7 +197,7 @@ async fn a_late_lease_request_gets_no_other_call() {
 }
 
 #[tokio::test]
-async fn an_end_is_forgotten_after_ten_minutes() {
+async fn outcome_is_forgotten_after_it_expires() {
     let (store, server) = calls();
     let key = queue_key;
     let lease = enqueue_and_lease(&*store, "a").await;
@@ -219,7 +219,7 @@ async fn an_end_is_forgotten_after_ten_minutes() {
 }
 
 #[tokio::test]
-async fn a_server_without_memory_stores_no_calls_but_runs_them() {
+async fn out_of_memory_server_rejects_new_jobs_but_runs_existing_ones() {
     let (store, server) = calls();
     let running = enqueue_and_lease(&*store, "a").await;
     let dead = enqueue_and_lease(&*store, "b").await;
@@ -253,7 +253,7 @@ async fn a_server_without_memory_stores_no_calls_but_runs_them() {
 }
 
 #[tokio::test]
-async fn a_reply_has_little_more_than_eight_megabytes() {
+async fn reply_is_capped_near_eight_megabytes() {
     let (store, _server) = calls();
     let payload = "x".repeat(1024 * 1024);
     for group in 0..12 {
@@ -351,7 +351,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
 }
 
 #[tokio::test]
-async fn the_documented_permissions_are_all_needed_and_sufficient() {
+async fn documented_permissions_are_necessary_and_sufficient() {
     use_every_operation(None).await.unwrap();
     for missing in COMMANDS {
         let failure = use_every_operation(Some(missing)).await.expect_err(missing);
@@ -412,7 +412,7 @@ async fn drain(store: &dyn JobStore) -> Vec<Uuid> {
 }
 
 #[tokio::test]
-async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them() {
+async fn large_queue_is_repaired_in_steps_despite_further_evictions() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     let token = Uuid::new_v4();
@@ -442,7 +442,7 @@ async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them
 }
 
 #[tokio::test]
-async fn many_jobs_without_a_record_are_retried_in_their_order_also_without_the_set_of_the_dead() {
+async fn evicted_jobs_are_retried_in_order_without_dead_index() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("jobs")]), 1);
@@ -459,7 +459,7 @@ async fn many_jobs_without_a_record_are_retried_in_their_order_also_without_the_
 }
 
 #[tokio::test]
-async fn a_burst_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_does() {
+async fn concurrent_requests_wait_for_single_repairing_client() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
@@ -483,7 +483,7 @@ async fn a_burst_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_do
 }
 
 #[tokio::test]
-async fn a_lease_that_its_worker_could_not_extend_during_a_repair_begins_anew() {
+async fn lease_that_expired_during_repair_is_restarted() {
     let (store, server) = calls();
     let (id, token) = enqueue_and_lease(&*store, "running").await;
     many_jobs(&*store).await;
@@ -496,7 +496,7 @@ async fn a_lease_that_its_worker_could_not_extend_during_a_repair_begins_anew() 
 }
 
 #[tokio::test]
-async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
+async fn repair_task_does_not_keep_manager_runtime_alive() {
     let (first, server) = calls();
     many_jobs(&*first).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
