@@ -388,8 +388,8 @@ mod tests {
             quote!(key = "k", on_conflict = "retry", wait = "1s", backoff = "1ms..1ms"),
             quote!(key = "k", on_lost = "abort", compensate = undo(id)),
             quote!(key = "k", on_lost = "continue"),
-            // These are hash tags: the name is not a parameter, or a placeholder or another option
-            // uses it.
+            // The braces are Redis hash tags: they name no parameter, or one that a placeholder or
+            // another option uses.
             quote!(key = "{shop}:<id>"),
             quote!(key = "{id}:<id>", error = refuse),
             quote!(key = "{type}:<id>", manager = r#type.locks),

@@ -208,7 +208,7 @@ async fn waiter_retries_when_holder_ttl_expires() {
     let (backend, manager) = backend.manager();
     let began = Instant::now();
     acquire(&manager, &waiting(LONG)).await.map(drop).unwrap();
-    // The second request asks for a position. Servers count whole milliseconds.
+    // The second request joins the wait queue. Servers count whole milliseconds.
     assert_eq!(backend.acquired(began), [0, 0, 3_010, 3_110]);
 }
 
@@ -369,7 +369,7 @@ async fn split_votes_are_retried_for_whole_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn call_refused_during_local_release_retries_after_it() {
-    // It waits for 700 ms, or for two round trips.
+    // The call waits for the release for at most 700 ms, or two round trips.
     for (latency, release_takes, sent_again) in [(10, 300, 300), (10, 1_000, 710), (400, 2_000, 1_200)] {
         let (backend, manager) = MockBackend::default()
             .acquires([BUSY, granted()].map(|reply| (ms(latency), Ok(reply))))
@@ -390,7 +390,7 @@ async fn each_retry_uses_new_owner_token() {
     let [Request::Acquire(first), Request::Acquire(second)] = &backend.requests()[..] else {
         panic!("{:?}", backend.requests());
     };
-    // The backend is releasing the first one.
+    // The first token is being released, so it cannot be used again.
     assert_ne!(first, second);
     assert_eq!(*second, handle.inner().claim.value.text());
     assert!(second.contains(" owner\t"));

@@ -318,7 +318,10 @@ mod tests {
     #[test]
     fn only_earlier_entry_notifies_driver() {
         let timer = Timer::default();
-        assert!(insert(&timer, 4).1 && has_changed(&timer), "it slept for ever");
+        assert!(
+            insert(&timer, 4).1 && has_changed(&timer),
+            "an idle driver must be woken"
+        );
         timer.next_wake(at(0));
         for (seconds, notifies) in [(8, false), (4, false), (2, true), (2, false)] {
             let (key, _) = insert(&timer, seconds);

@@ -80,7 +80,7 @@ async fn calls_on_held_lock_run_later_in_order() {
     let worker = tokio::spawn(locks.worker().state(log.clone()).concurrency(2).run_until(stopped));
     guard.release().await.unwrap();
     assert_eq!(queue.wait(tickets[3]).await.unwrap(), JobOutcome::Done);
-    // The job that panics has three attempts, and nobody overtakes it.
+    // The job that panics gets three attempts, and no later job overtakes it.
     assert_eq!(*log.0.lock().unwrap(), [0, 1, 2, 13, 13, 13, 3]);
     assert_eq!(
         queue.wait(tickets[2]).await.unwrap(),

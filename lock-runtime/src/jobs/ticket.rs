@@ -86,6 +86,7 @@ mod tests {
         let json = serde_json::to_string(&ticket).unwrap();
         assert_eq!(json, format!("\"{ticket}\""));
         assert_eq!(serde_json::from_str::<Ticket>(&json).unwrap(), ticket);
-        assert!("7".parse::<Ticket>().is_err());
+        assert!("7".parse::<Ticket>().unwrap_err().to_string().contains("UUID"));
+        assert!(serde_json::from_str::<Ticket>("\"7\"").is_err());
     }
 }

@@ -328,7 +328,7 @@ mod tests {
     /// Longer than every test.
     const LONG: Duration = Duration::from_secs(600);
 
-    /// The whole seconds until the deadline of such a lease.
+    /// The whole seconds until the deadline of a lease whose ttl is `LONG`.
     const UNTIL_DEADLINE: u64 = 593;
 
     fn long_options() -> CallOptions {

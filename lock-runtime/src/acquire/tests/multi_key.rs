@@ -169,7 +169,7 @@ async fn waiter_keeps_claim_only_after_confirmed_release() {
             .releases([(AT_ONCE, Ok(Released::Done)), second_release]);
         let (backend, manager) = with_wait_queues(backend).manager();
         let _lease = acquire_all(&manager, "ab", &waiting(LONG)).await.unwrap();
-        // The first request has asked for no position, so its claim is never kept.
+        // The first request did not join the wait queue, so its claim is never kept.
         assert_eq!(count_claims(&backend), if keeps_claim { 2 } else { 3 });
     }
 }
@@ -256,7 +256,7 @@ async fn overdue_reply_releases_other_keys_after_500_ms() {
     );
     assert!(requests.ends_with("release c; 910: acquire a"), "{requests}");
 
-    // If all servers are slow, it waits longer.
+    // If all replies are slow, the call waits longer.
     for (second, is_granted) in [(2_000, true), (2_001, false)] {
         let backend = replying(0, []).acquires([(ms(1_000), free(1)), (ms(second), free(1))]);
         assert_eq!(lock(backend, "ab", &CallOptions::fail()).await.0.is_ok(), is_granted);

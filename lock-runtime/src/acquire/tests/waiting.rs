@@ -1,4 +1,4 @@
-//! When waiters send their requests, and what they ask for.
+//! When waiters send their requests, and what those contain.
 
 use futures_util::future::join_all;
 
@@ -115,7 +115,7 @@ async fn queued_waiter_backs_off_during_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn unpolled_time_does_not_count_as_outage() {
-    // Until before the reply, and until the backoff after it.
+    // Polling stops either before the first reply, or in the backoff after it.
     for polled_for in [1, 7] {
         let replies = [unsent(), unsent(), Ok(granted())].map(|reply| (ms(5), reply));
         let (_backend, manager) = MockBackend::default().acquires(replies).manager();

@@ -100,7 +100,7 @@ pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixt
     assert_eq!(
         fixture.record(id).await.attempts_made,
         1,
-        "it had no attempt to give back"
+        "an attempt was refunded that was never used"
     );
 }
 
@@ -137,7 +137,7 @@ pub(in crate::backend) async fn ended_lease_is_not_extended(fixture: StoreFixtur
 }
 
 pub(in crate::backend) async fn job_whose_leases_keep_expiring_becomes_dead_letter(fixture: StoreFixture) {
-    // There is a minimum, because the body may never have begun.
+    // Every job gets a minimum of attempts, because its body may never have started.
     for (max_attempts, attempts_made) in [
         (1, MIN_ATTEMPTS_AFTER_DEATHS),
         (MIN_ATTEMPTS_AFTER_DEATHS + 1, MIN_ATTEMPTS_AFTER_DEATHS + 1),

@@ -11,7 +11,7 @@ pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixtur
         id: delayed,
         state: JobState::Delayed,
         group: "b:\u{0}ä".to_owned(),
-        payload: "a call for b:\u{0}ä".to_owned(),
+        payload: "a job for b:\u{0}ä".to_owned(),
         stored: record.stored,
         at: record.stored + u64::try_from(LONG.as_millis()).unwrap(),
         attempts_made: 0,
@@ -151,7 +151,7 @@ async fn many(fixture: &StoreFixture, state: JobState) -> usize {
     25
 }
 
-const STANDINGS: [JobState; 5] = [
+const STATES: [JobState; 5] = [
     JobState::Running,
     JobState::Unsupported,
     JobState::Dead,
@@ -160,10 +160,10 @@ const STANDINGS: [JobState; 5] = [
 ];
 
 pub(in crate::backend) async fn page_respects_limit(fixture: StoreFixture) {
-    for state in STANDINGS {
+    for state in STATES {
         many(&fixture, state).await;
     }
-    for state in STANDINGS {
+    for state in STATES {
         for limit in [0, 1, 7, 24, 25] {
             let page = fixture.list(state, 0, limit).await;
             assert_eq!(page.len(), limit as usize, "{state:?}");
@@ -174,7 +174,7 @@ pub(in crate::backend) async fn page_respects_limit(fixture: StoreFixture) {
 }
 
 pub(in crate::backend) async fn pages_add_up_to_full_list(fixture: StoreFixture) {
-    for state in STANDINGS {
+    for state in STATES {
         let count = many(&fixture, state).await;
         let whole = fixture.ids(state).await;
         assert_eq!(whole.len(), count);
@@ -191,11 +191,11 @@ pub(in crate::backend) async fn pages_add_up_to_full_list(fixture: StoreFixture)
 }
 
 pub(in crate::backend) async fn page_past_end_is_empty(fixture: StoreFixture) {
-    for state in STANDINGS {
+    for state in STATES {
         assert_eq!(fixture.list(state, 0, 10).await, [], "{state:?}");
         many(&fixture, state).await;
     }
-    for state in STANDINGS {
+    for state in STATES {
         for offset in [25, 26, 1_000, u64::from(u32::MAX), u64::MAX] {
             assert_eq!(fixture.list(state, offset, 10).await, [], "{state:?} {offset}");
         }

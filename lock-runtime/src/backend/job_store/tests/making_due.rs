@@ -107,8 +107,8 @@ pub(in crate::backend) async fn upcoming_lists_newest_jobs_on_request(fixture: S
         upcoming,
         ..request(1, LONG)
     };
-    let told = fixture.lease(&request).await.upcoming;
-    let mut told: Vec<Uuid> = told.into_iter().map(|upcoming| upcoming.id).collect();
-    told.sort_by_key(|id| ids.iter().position(|known| known == id));
-    assert_eq!(told, ids[1..]);
+    let reported = fixture.lease(&request).await.upcoming;
+    let mut reported: Vec<Uuid> = reported.into_iter().map(|upcoming| upcoming.id).collect();
+    reported.sort_by_key(|id| ids.iter().position(|known| known == id));
+    assert_eq!(reported, ids[1..]);
 }

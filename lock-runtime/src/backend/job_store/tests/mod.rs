@@ -187,7 +187,7 @@ impl StoreFixture {
     async fn record(&self, id: Uuid) -> JobRecord {
         match self.find(id).await {
             FindReply::Job(record) => *record,
-            other => panic!("the call is not stored: {other:?}"),
+            other => panic!("the job does not exist: {other:?}"),
         }
     }
 
@@ -204,7 +204,7 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
     NewJob {
         id: Uuid::new_v4(),
         group: group.to_owned(),
-        payload: format!("a call for {group}"),
+        payload: format!("a job for {group}"),
         delay: Duration::ZERO,
         max_attempts: 5,
         limit: 1_000,
@@ -256,11 +256,11 @@ fn leased_ids(job: &[LeasedJob]) -> Vec<Uuid> {
     job.iter().map(|job| job.id).collect()
 }
 
-/// Polls `look` until it returns a value.
-async fn soon<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls `check` until it returns a value.
+async fn soon<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return found;
         }
         assert!(start.elapsed() < TIMEOUT, "not in time: {what}");

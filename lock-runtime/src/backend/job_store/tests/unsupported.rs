@@ -17,11 +17,11 @@ pub(in crate::backend) async fn unsupported_job_is_reported_and_leased_by_id(fix
     assert_eq!(record.error.as_deref(), Some("never heard of it"));
 
     let leases = fixture.lease(&request(1, LONG)).await;
-    assert_eq!(leases.leased, [], "whoever does not ask for it gets it");
-    let [told] = leases.unsupported.as_slice() else {
+    assert_eq!(leases.leased, [], "a worker leased it without requesting it");
+    let [reported] = leases.unsupported.as_slice() else {
         panic!("{leases:?}")
     };
-    assert_eq!((told.id, told.payload.as_str()), (id, "a call for a"));
+    assert_eq!((reported.id, reported.payload.as_str()), (id, "a job for a"));
 
     // It is leased before the due jobs.
     fixture.due("b").await;
@@ -69,7 +69,7 @@ pub(in crate::backend) async fn unsupported_job_stays_first_and_keeps_attempts(f
         );
     }
     assert_eq!(fixture.record(first).await.attempts_made, 0);
-    assert_eq!(fixture.lease_due(2).await, [], "a later call overtakes it");
+    assert_eq!(fixture.lease_due(2).await, [], "a later job has overtaken it");
     let supported = vec![first];
     let leases = fixture
         .lease(&LeaseJobsRequest {
@@ -90,16 +90,16 @@ pub(in crate::backend) async fn each_unsupported_job_is_reported_once(fixture: S
         check_limit: 2,
         ..request(1, LONG)
     };
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for expected in [2, 2, 1, 0] {
         let leases = fixture.lease(&request).await;
         assert_eq!(leases.unsupported.len(), expected);
         if let Some(last) = leases.unsupported.last() {
             request.last_checked = last.position;
         }
-        told.extend(leases.unsupported.iter().map(|call| call.id));
+        reported.extend(leases.unsupported.iter().map(|call| call.id));
     }
-    assert_eq!(told, calls);
+    assert_eq!(reported, calls);
     // A job that becomes unsupported again gets a new position.
     let supported = vec![calls[4]];
     let leases = fixture
@@ -118,8 +118,8 @@ pub(in crate::backend) async fn long_unsupported_job_dies_after_every_worker_che
     let next = fixture.due("a").await;
     fixture.after(SHORT).await;
     let mut old = request(1, LONG);
-    let looked = position(&fixture.lease(&old).await.unsupported);
-    old.last_checked = looked;
+    let checked = position(&fixture.lease(&old).await.unsupported);
+    old.last_checked = checked;
     // This worker has not checked the job yet, because it had no free slot.
     let mut busy = request(0, LONG);
     busy.check_limit = 0;
@@ -127,7 +127,7 @@ pub(in crate::backend) async fn long_unsupported_job_dies_after_every_worker_che
 
     old.max_unsupported_time = SHORT;
     assert!(fixture.lease(&old).await.dead.is_empty());
-    busy.last_checked = looked;
+    busy.last_checked = checked;
     assert!(fixture.lease(&busy).await.dead.is_empty(), "it has an hour");
     assert_eq!(fixture.lease(&old).await.dead, [id]);
     let record = fixture.record(id).await;

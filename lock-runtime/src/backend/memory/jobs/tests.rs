@@ -23,7 +23,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
         assert!(Arc::ptr_eq(&user.store, &another.store));
         Arc::downgrade(&user.store)
     };
-    assert_eq!(store.strong_count(), 0, "without calls it goes with its last user");
+    assert_eq!(store.strong_count(), 0, "a store without jobs ends with its last user");
 
     let call = call("k");
     let store = {
@@ -32,7 +32,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
         calls.enqueue(&call, TIMEOUT).await.unwrap();
         Arc::downgrade(&user.store)
     };
-    assert_eq!(store.strong_count(), 1, "nobody has it, and it is there");
+    assert_eq!(store.strong_count(), 1, "its job keeps the store alive");
     {
         let user = Arc::new(named());
         assert!(std::ptr::eq(
@@ -43,5 +43,5 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
         assert_eq!(calls.count(TIMEOUT).await.unwrap().counts.due, 1);
         calls.cancel(call.id, TIMEOUT).await.unwrap();
     }
-    assert_eq!(store.strong_count(), 0, "the last call has ended");
+    assert_eq!(store.strong_count(), 0, "the last job has ended");
 }
