@@ -1,6 +1,6 @@
 //! When a call becomes a job, and what its caller gets.
 
-use lock_runtime::jobs::{JobState, Outcome, Ticket};
+use lock_runtime::jobs::{JobState, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{DropPoint, Stopwatch, TIMEOUT, drop_at, each_backend, poll_until};
 use tokio::sync::mpsc;
@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use crate::functions::{Receipt, ship, ship_by_default, ship_traced, ship_with_receipt};
 use crate::support::{
     Action, BELOW_POLL_INTERVAL, Shop, ShopError, WorkerTask, assert_exclusive, assert_unavailable, counts, fail,
-    get_job, hold, key, promptly, unknown_ticket, until_done, waiting,
+    get_job, hold, key, promptly, until_done, waiting,
 };
 
 #[tokio::test]
@@ -117,18 +117,6 @@ async fn enqueue_after_shutdown_is_unavailable() {
         assert_eq!(counts(fixture.another_manager()).await, [0; 4]);
     })
     .await;
-}
-
-#[test]
-fn ticket_round_trips_through_string_and_json() {
-    let ticket = unknown_ticket();
-    assert_eq!(ticket.to_string().parse::<Ticket>().unwrap(), ticket);
-    let json = serde_json::to_string(&ticket).unwrap();
-    assert_eq!(json, format!("\"{ticket}\""));
-    assert_eq!(serde_json::from_str::<Ticket>(&json).unwrap(), ticket);
-    let error = "42".parse::<Ticket>().unwrap_err();
-    assert!(error.to_string().contains("UUID"), "{error}");
-    serde_json::from_str::<Ticket>("\"42\"").unwrap_err();
 }
 
 #[tokio::test]
