@@ -35,7 +35,7 @@ fn count(text: &str, part: &str) -> usize {
 }
 
 /// The example checks the locks' behaviour itself, so this only checks the output.
-fn assert_quickstart_tells_its_story(printed: &str) {
+fn assert_quickstart_output(printed: &str) {
     for part in [
         "1. on_conflict",
         "2. on_conflict",
@@ -60,14 +60,14 @@ fn assert_quickstart_tells_its_story(printed: &str) {
 }
 
 #[test]
-fn quickstart_runs_without_a_server() {
-    assert_quickstart_tells_its_story(&output_of(QUICKSTART, None));
+fn quickstart_runs_in_memory() {
+    assert_quickstart_output(&output_of(QUICKSTART, None));
 }
 
 #[test]
 fn quickstart_runs_on_redis() {
     let server = RedisServer::start();
-    assert_quickstart_tells_its_story(&output_of(QUICKSTART, Some(&server.url())));
+    assert_quickstart_output(&output_of(QUICKSTART, Some(&server.url())));
 }
 
 fn assert_one_report_for_two_replicas(printed: &str) {
@@ -77,12 +77,12 @@ fn assert_one_report_for_two_replicas(printed: &str) {
 }
 
 #[test]
-fn nightly_ends_its_job_once_without_a_server() {
+fn nightly_writes_one_report_in_memory() {
     assert_one_report_for_two_replicas(&output_of(NIGHTLY, None));
 }
 
 #[test]
-fn nightly_ends_its_job_once_on_redis() {
+fn nightly_writes_one_report_on_redis() {
     let server = RedisServer::start();
     assert_one_report_for_two_replicas(&output_of(NIGHTLY, Some(&server.url())));
 }
@@ -98,7 +98,7 @@ fn transfer_loses_no_money() {
 }
 
 #[test]
-fn projector_has_one_leader_after_the_other() {
+fn projector_leaders_take_turns() {
     let server = RedisServer::start();
     for url in [None, Some(server.url())] {
         let printed = output_of(PROJECTOR, url.as_deref());
@@ -108,7 +108,7 @@ fn projector_has_one_leader_after_the_other() {
 }
 
 /// The example checks each job's outcome itself, so this only checks the output.
-fn assert_queue_orders_tells_its_story(printed: &str) {
+fn assert_queue_orders_output(printed: &str) {
     assert_eq!(count(printed, "answers 202"), 4, "{printed}");
     assert_eq!(count(printed, "answers 200: pack"), 1, "{printed}");
     // The worker was killed during this job, so the job starts twice.
@@ -132,18 +132,18 @@ fn assert_queue_orders_tells_its_story(printed: &str) {
 }
 
 #[test]
-fn queue_orders_runs_without_a_server() {
-    assert_queue_orders_tells_its_story(&output_of(QUEUE_ORDERS, None));
+fn queue_orders_runs_in_memory() {
+    assert_queue_orders_output(&output_of(QUEUE_ORDERS, None));
 }
 
 #[test]
-fn queue_orders_runs_on_redis_and_its_worker_is_a_process_that_is_killed() {
+fn queue_orders_survives_killed_worker_on_redis() {
     let server = RedisServer::start();
-    assert_queue_orders_tells_its_story(&output_of(QUEUE_ORDERS, Some(&server.url())));
+    assert_queue_orders_output(&output_of(QUEUE_ORDERS, Some(&server.url())));
 }
 
 #[test]
-fn an_example_whose_server_is_down_says_so_and_fails() {
+fn example_reports_error_when_server_is_down() {
     let mut server = RedisServer::start();
     let url = server.url();
     server.kill();

@@ -20,7 +20,7 @@ fn check(holds: bool, what: &str) -> Result<(), Failure> {
 }
 
 #[tokio::test]
-async fn the_quickstart_runs_on_sqlite() -> Result<(), Failure> {
+async fn quickstart_runs_on_sqlite() -> Result<(), Failure> {
     let folder = tempfile::tempdir()?;
     let replica = |name| -> Result<_, Failure> {
         let store = SqliteStore::open(folder.path().join("locks.db"))?;

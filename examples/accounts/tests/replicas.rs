@@ -72,7 +72,7 @@ fn expect(what: &str, request: TcpStream, text: &str) {
 }
 
 #[test]
-fn a_replica_that_was_paused_does_not_spend_the_money_again() {
+fn paused_replica_does_not_double_spend() {
     let server = PostgresServer::start();
     let [mut a, b, c] = [(); 3].map(|()| Replica::start(&server.url()));
     let late = a.post("/transfer/1/2/100");
@@ -102,7 +102,7 @@ fn eventually(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn the_total_is_recorded_and_the_standby_takes_over_from_a_leader_that_stops() {
+fn leader_records_total_and_standby_takes_over() {
     let server = PostgresServer::start();
     // The parameters are those of a hosting provider's URL.
     let url = format!(

@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let pool = pool.connect(&env::var("DATABASE_URL")?).await?;
     let builder = LockManager::builder();
     let builder = match &*protection {
-        // Short, so that a short pause loses the leases.
+        // The ttl is short, so that a short pause loses the leases.
         "tie" => builder.sqlx_pool(&pool).default_ttl(Duration::from_secs(1)),
         "shield" => builder.url(env::var("LOCK_URL")?),
         _ => builder.sqlx_pool(&pool),

@@ -1,4 +1,5 @@
-//! The guide's orders of layers: after a timeout, the body ends, and still sees its task-locals.
+//! The layer orders from the guide: after a timeout, the body finishes and still sees its
+//! task-locals.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Each error becomes the same status in all three frameworks, and tells the client nothing more.
+//! Each error becomes the same status in all three frameworks, and reveals no details to the
+//! client.
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use lock_tests::eventually;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection, Executor, PgConnection, PgPool};
 
-/// The longest that something may take on a busy machine.
+/// The bound for every wait, with enough margin for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
 pub struct Bank {

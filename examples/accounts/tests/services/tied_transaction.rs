@@ -35,7 +35,7 @@ async fn assert_idle(pool: &PgPool) {
 }
 
 #[tokio::test]
-async fn repeated_payment_is_booked_once_also_behind_pgbouncer() {
+async fn repeated_payment_is_booked_once_even_behind_pgbouncer() {
     let bank = Bank::open().await;
     let pooler = PgBouncer::to(&bank.server);
     let pooled = pool_for(&pooler.url()).await;
@@ -77,7 +77,7 @@ async fn payment_takes_four_round_trips() {
 }
 
 #[tokio::test]
-async fn quotes_in_keys_and_results_stay_data() {
+async fn quotes_in_keys_and_results_are_escaped() {
     let bank = Bank::open().await;
     bank.pool
         .execute("SET standard_conforming_strings = off")
@@ -124,7 +124,7 @@ async fn loss_during_commit_stops_body_and_returns_committed_value() {
 }
 
 #[tokio::test]
-async fn shutdown_during_commit_waits_for_it() {
+async fn shutdown_waits_for_running_commit() {
     let bank = Bank::open().await;
     let (_guard, blocker) = (bank.locks.set_default(), bank.block_commits().await);
     let stop = async {
@@ -154,7 +154,7 @@ async fn commit_finishes_while_its_call_is_not_polled() {
 }
 
 #[tokio::test]
-async fn cancelled_begin_leaves_queue_of_the_pool() {
+async fn cancelled_begin_leaves_pool_queue() {
     let bank = Bank::open().await;
     let busy = bank.pool.acquire().await.unwrap();
     let begin = async { tokio::time::timeout(Duration::from_millis(50), TiedTransaction::begin(&bank.pool)).await };
@@ -169,7 +169,7 @@ async fn cancelled_begin_leaves_queue_of_the_pool() {
 }
 
 #[tokio::test]
-async fn commit_that_hangs_after_loss_is_awaited_for_five_seconds() {
+async fn hung_commit_after_loss_is_awaited_for_five_seconds() {
     let bank = Bank::open().await;
     let (blocker, began) = (bank.block_commits().await, Instant::now());
     let lose = async {
@@ -185,7 +185,7 @@ async fn commit_that_hangs_after_loss_is_awaited_for_five_seconds() {
 }
 
 #[tokio::test]
-async fn commit_that_arrives_after_release_counts_for_run_once() {
+async fn commit_arriving_after_release_counts_for_run_once() {
     let bank = Bank::open().await;
     let proxy = Proxy::to_port(bank.server.port());
     let pool = pool_for(&bank.server.url_at(proxy.port())).await;
@@ -206,7 +206,7 @@ async fn commit_that_arrives_after_release_counts_for_run_once() {
 }
 
 #[tokio::test]
-async fn loss_during_plain_commit_is_reported_after_the_commit() {
+async fn loss_during_plain_commit_is_reported_after_commit() {
     let bank = Bank::open().await;
     let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel::<()>());
     let body = async {
@@ -252,7 +252,7 @@ async fn payment_dropped_at_each_await_is_booked_once() {
 }
 
 #[tokio::test]
-async fn waiters_in_other_processes_are_all_notified_of_committed_result() {
+async fn committed_result_notifies_all_waiting_processes() {
     let bank = Bank::open().await;
     let blocker = bank.block_commits().await;
     let mut listener = sqlx::postgres::PgListener::connect(&bank.server.url()).await.unwrap();
@@ -293,7 +293,7 @@ async fn begin_after_loss_fails_and_leaves_connection_usable() {
 }
 
 #[tokio::test]
-async fn begin_without_a_lease_in_this_database_is_an_error() {
+async fn begin_without_lease_in_same_database_fails() {
     let bank = Bank::open().await;
     let begin = || TiedTransaction::begin(&bank.pool);
     assert_says(source(&begin().await), "outside of a locked body");

@@ -1,5 +1,5 @@
-//! The program `payments` with each framework, and clients that leave. The receipt 1 shows that the
-//! body ran only once, because each run takes a number.
+//! Runs `payments` on each framework, with clients that disconnect. Each run of the body draws a
+//! receipt number, so receipt 1 shows that it ran only once.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tonic::{Code, Request};
 use crate::support::*;
 
 const FRAMEWORKS: [&str; 3] = ["axum", "actix-web", "tonic"];
-/// Time for a server to drop the handler of a client that has left.
+/// The time that a server gets to drop the handler of a disconnected client.
 const NOTICE: Duration = Duration::from_millis(300);
 
 struct Replica {
@@ -82,7 +82,7 @@ impl Replica {
 }
 
 #[tokio::test]
-async fn body_ends_after_client_disconnects() {
+async fn body_finishes_after_client_disconnects() {
     for framework in FRAMEWORKS {
         let bank = Bank::open().await;
         let (replica, blocker) = (Replica::start(&bank, framework), bank.block_inserts().await);
@@ -97,7 +97,7 @@ async fn body_ends_after_client_disconnects() {
 
 /// actix-web has no timeout for handlers.
 #[tokio::test]
-async fn body_ends_after_deadline() {
+async fn body_finishes_after_request_deadline() {
     let bank = Bank::open().await;
     let (axum, tonic) = (Replica::start(&bank, "axum"), Replica::start(&bank, "tonic"));
     let blocker = bank.block_inserts().await;
@@ -111,7 +111,7 @@ async fn body_ends_after_deadline() {
 }
 
 #[tokio::test]
-async fn sigterm_refuses_waiting_requests_and_lets_abandoned_body_end() {
+async fn sigterm_rejects_waiters_and_lets_abandoned_body_finish() {
     for framework in FRAMEWORKS {
         let bank = Bank::open().await;
         let (mut old, new) = (Replica::start(&bank, framework), Replica::start(&bank, framework));

@@ -11,11 +11,11 @@ use lock_runtime::jobs::JobState;
 use lock_tests::{RedisServer, eventually, eventually_blocking};
 use orders::DRAIN;
 
-use crate::replica::{Answer, DEADLINE, NEXT, Orders, PRESENT, ask};
+use crate::replica::{CURRENT, DEADLINE, NEXT, Orders, Response, send_post};
 
 #[test]
-fn a_task_that_never_ends_does_not_hold_up_the_exit() {
-    let orders = Orders::start(PRESENT, None);
+fn endless_task_does_not_delay_exit() {
+    let orders = Orders::start(CURRENT, None);
     eventually_blocking("it counts under a lock", DEADLINE, || {
         orders.output().contains("orders shipped: 0")
     });
@@ -33,7 +33,7 @@ fn a_task_that_never_ends_does_not_hold_up_the_exit() {
 /// The addresses of the replicas that receive requests, and the results of those requests.
 #[derive(Default)]
 struct Balancer {
-    present: RwLock<Vec<String>>,
+    current: RwLock<Vec<String>>,
     /// The replicas of the next version, which can request reviews.
     next: RwLock<Vec<String>>,
     turn: AtomicUsize,
@@ -48,7 +48,7 @@ struct Balancer {
 impl Balancer {
     /// Sends a request to one of these replicas. Any response other than success or a rejection due
     /// to the order's state counts as a failure.
-    fn send(&self, replicas: &RwLock<Vec<String>>, path: &str) -> Option<Answer> {
+    fn send(&self, replicas: &RwLock<Vec<String>>, path: &str) -> Option<Response> {
         let (address, connection) = {
             // Removing a replica blocks until this request has connected.
             let replicas = replicas.read().unwrap();
@@ -56,9 +56,9 @@ impl Balancer {
             let address = replicas.get(turn)?;
             (address.clone(), TcpStream::connect(address))
         };
-        let answer = connection.and_then(|connection| ask(connection, path));
-        match answer {
-            Ok(answer) if matches!(answer.status, 200 | 204 | 409) => Some(answer),
+        let response = connection.and_then(|connection| send_post(connection, path));
+        match response {
+            Ok(response) if matches!(response.status, 200 | 204 | 409) => Some(response),
             other => {
                 self.failed
                     .lock()
@@ -83,14 +83,14 @@ impl Balancer {
             let order = self.orders.fetch_add(1, Ordering::Relaxed);
             thread::scope(|both| {
                 both.spawn(|| {
-                    let shipped = self.send(&self.present, &format!("/orders/{order}/ship"));
-                    if shipped.is_some_and(|answer| answer.status == 200) {
+                    let shipped = self.send(&self.current, &format!("/orders/{order}/ship"));
+                    if shipped.is_some_and(|response| response.status == 200) {
                         self.expect_mail(order, "it was shipped");
                     }
                 });
                 thread::sleep(Duration::from_millis(100));
-                let cancelled = self.send(&self.present, &format!("/orders/{order}/cancel"));
-                if cancelled.is_some_and(|answer| answer.status == 204) {
+                let cancelled = self.send(&self.current, &format!("/orders/{order}/cancel"));
+                if cancelled.is_some_and(|response| response.status == 204) {
                     self.expect_mail(order, "it was cancelled");
                 }
             });
@@ -98,7 +98,7 @@ impl Balancer {
     }
 
     /// Requests several reviews concurrently, so that all but one of the calls enqueue a job.
-    fn ask_for_reviews(&self, many: u64) {
+    fn request_reviews(&self, many: u64) {
         thread::scope(|together| {
             for _ in 0..many {
                 together.spawn(|| {
@@ -113,7 +113,7 @@ impl Balancer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_replicas_survive_a_rolling_deploy_under_load() {
+async fn three_replicas_survive_rolling_deploy_under_load() {
     let server = RedisServer::start();
     let url = server.url();
     let locks = LockManager::builder()
@@ -123,29 +123,29 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
         .await
         .unwrap();
     let balancer = Balancer::default();
-    let old = [(); 3].map(|()| Orders::start(PRESENT, Some(&url)));
-    *balancer.present.write().unwrap() = old.iter().map(|replica| replica.address.clone()).collect();
+    let old = [(); 3].map(|()| Orders::start(CURRENT, Some(&url)));
+    *balancer.current.write().unwrap() = old.iter().map(|replica| replica.address.clone()).collect();
 
     let (mut new, mut printed, mut late) = (Vec::new(), String::new(), Vec::new());
     thread::scope(|load| {
         for _ in 0..4 {
             load.spawn(|| balancer.order());
         }
-        let _over = Over(&balancer.is_over);
+        let _over = StopLoad(&balancer.is_over);
         for replica in old {
             let next = Orders::start(NEXT, Some(&url));
-            for replicas in [&balancer.present, &balancer.next] {
+            for replicas in [&balancer.current, &balancer.next] {
                 replicas.write().unwrap().push(next.address.clone());
             }
             new.push(next);
             // Old workers are still running and do not know the function of these jobs.
-            balancer.ask_for_reviews(8);
+            balancer.request_reviews(8);
             // As in Kubernetes, the replica is told to stop and is removed from the load balancer
             // at the same time.
             let told = Instant::now();
-            replica.tell_to_stop();
+            replica.terminate();
             balancer
-                .present
+                .current
                 .write()
                 .unwrap()
                 .retain(|address| *address != replica.address);
@@ -193,9 +193,9 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
 }
 
 /// Stops the load, even if the test fails.
-struct Over<'a>(&'a AtomicBool);
+struct StopLoad<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopLoad<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

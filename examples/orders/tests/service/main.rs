@@ -7,7 +7,7 @@
     reason = "a test that cannot go on fails"
 )]
 
-mod answers;
 mod deploy;
 mod monitoring;
 mod replica;
+mod responses;

@@ -11,7 +11,7 @@ use lock_tests::{RedisServer, eventually_blocking};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::replica::{DEADLINE, Orders, PRESENT, post};
+use crate::replica::{CURRENT, DEADLINE, Orders, post};
 
 const RULES: &str = include_str!("../../../monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../monitoring/dashboard.json");
@@ -65,10 +65,10 @@ impl Prometheus {
     /// Returns the number of series that the expression currently yields.
     fn count(&self, expression: &str) -> usize {
         let query: String = url::form_urlencoded::byte_serialize(format!("count({expression})").as_bytes()).collect();
-        let answer = post(&self.address, &format!("/api/v1/query?query={query}")).unwrap();
-        let answer: Value = serde_json::from_str(&answer.body).unwrap_or_else(|_| panic!("{answer:?}"));
-        assert_eq!(answer["status"], "success", "{expression}: {answer}");
-        let count = answer["data"]["result"][0]["value"][1].as_str();
+        let response = post(&self.address, &format!("/api/v1/query?query={query}")).unwrap();
+        let response: Value = serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{response:?}"));
+        assert_eq!(response["status"], "success", "{expression}: {response}");
+        let count = response["data"]["result"][0]["value"][1].as_str();
         count.map_or(0, |count| count.parse().unwrap())
     }
 
@@ -84,9 +84,9 @@ impl Prometheus {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_alert_fires_for_its_trouble_and_the_dashboard_shows_every_series() {
+async fn each_alert_fires_and_dashboard_shows_every_series() {
     let server = RedisServer::start();
-    let orders = Orders::start(PRESENT, Some(&server.url()));
+    let orders = Orders::start(CURRENT, Some(&server.url()));
     let locks = LockManager::builder()
         .url(server.url())
         .namespace("orders:")

@@ -14,7 +14,7 @@ use lock_tests::process::Owned;
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The currently deployed version.
-pub(crate) const PRESENT: &str = env!("CARGO_BIN_EXE_orders");
+pub(crate) const CURRENT: &str = env!("CARGO_BIN_EXE_orders");
 /// The version that is being rolled out.
 pub(crate) const NEXT: &str = env!("CARGO_BIN_EXE_orders-next");
 
@@ -67,19 +67,19 @@ impl Orders {
         self.output.lock().unwrap().clone()
     }
 
-    pub(crate) fn post(&self, path: &str) -> Answer {
+    pub(crate) fn post(&self, path: &str) -> Response {
         post(&self.address, path).unwrap()
     }
 
     /// Sends SIGTERM.
-    pub(crate) fn tell_to_stop(&self) {
+    pub(crate) fn terminate(&self) {
         let sent = Command::new("kill").arg(self.process.id().to_string()).status();
         assert!(sent.unwrap().success());
     }
 
     /// Sends SIGTERM, and returns the exit status and the output.
     pub(crate) fn stop(self) -> (ExitStatus, String) {
-        self.tell_to_stop();
+        self.terminate();
         self.ended()
     }
 
@@ -98,35 +98,35 @@ impl Orders {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     head: String,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn retry_after(&self) -> Option<u32> {
         let line = self.head.lines().find_map(|line| line.strip_prefix("retry-after: "))?;
         Some(line.parse().expect("Retry-After is a number of seconds"))
     }
 }
 
-pub(crate) fn post(address: &str, path: &str) -> io::Result<Answer> {
-    ask(TcpStream::connect(address)?, path)
+pub(crate) fn post(address: &str, path: &str) -> io::Result<Response> {
+    send_post(TcpStream::connect(address)?, path)
 }
 
 /// Sends a request over a new connection.
-pub(crate) fn ask(mut connection: TcpStream, path: &str) -> io::Result<Answer> {
+pub(crate) fn send_post(mut connection: TcpStream, path: &str) -> io::Result<Response> {
     connection.set_read_timeout(Some(DEADLINE))?;
     write!(
         connection,
         "POST {path} HTTP/1.1\r\nhost: orders\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
     )?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    Ok(Answer {
+    Ok(Response {
         status: status.ok_or(io::ErrorKind::InvalidData)?,
         head: head.to_owned(),
         body: body.to_owned(),

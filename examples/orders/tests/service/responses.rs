@@ -5,17 +5,17 @@ use std::thread;
 use lock_runtime::LockManager;
 use lock_tests::{RedisServer, eventually};
 
-use crate::replica::{DEADLINE, Orders, PRESENT, post};
+use crate::replica::{CURRENT, DEADLINE, Orders, post};
 
 #[test]
-fn two_requests_for_one_order_are_answered_200_and_409_with_retry_after() {
-    let orders = Orders::start(PRESENT, None);
-    let mut answers = thread::scope(|scope| {
+fn concurrent_requests_get_200_and_409_with_retry_after() {
+    let orders = Orders::start(CURRENT, None);
+    let mut responses = thread::scope(|scope| {
         let both = [(); 2].map(|()| scope.spawn(|| orders.post("/orders/7/ship")));
         both.map(|request| request.join().unwrap())
     });
-    answers.sort_by_key(|answer| answer.status);
-    let [shipped, refused] = answers;
+    responses.sort_by_key(|response| response.status);
+    let [shipped, refused] = responses;
     assert_eq!((shipped.status, refused.status), (200, 409), "{shipped:?} {refused:?}");
     assert!(shipped.body.contains(r#""state":"shipped""#), "{shipped:?}");
     assert!(refused.retry_after().is_some_and(|seconds| seconds > 0), "{refused:?}");
@@ -29,7 +29,7 @@ fn two_requests_for_one_order_are_answered_200_and_409_with_retry_after() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_is_down_is_answered_503_and_a_holder_elsewhere_409() {
+async fn held_lock_returns_409_and_outage_returns_503() {
     let mut server = RedisServer::start();
     let elsewhere = LockManager::builder()
         .url(server.url())
@@ -37,7 +37,7 @@ async fn a_backend_that_is_down_is_answered_503_and_a_holder_elsewhere_409() {
         .connect()
         .await
         .unwrap();
-    let orders = Orders::start(PRESENT, Some(&server.url()));
+    let orders = Orders::start(CURRENT, Some(&server.url()));
 
     let guard = elsewhere.lock("order:8").acquire().await.unwrap();
     let refused = orders.post("/orders/8/ship");
@@ -56,7 +56,7 @@ async fn a_backend_that_is_down_is_answered_503_and_a_holder_elsewhere_409() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_is_told_to_stop_finishes_its_request_and_releases_the_lock() {
+async fn sigterm_finishes_request_and_releases_lock() {
     let server = RedisServer::start();
     let elsewhere = LockManager::builder()
         .url(server.url())
@@ -64,7 +64,7 @@ async fn a_service_that_is_told_to_stop_finishes_its_request_and_releases_the_lo
         .connect()
         .await
         .unwrap();
-    let orders = Orders::start(PRESENT, Some(&server.url()));
+    let orders = Orders::start(CURRENT, Some(&server.url()));
 
     let address = orders.address.clone();
     let request = thread::spawn(move || post(&address, "/orders/9/ship").unwrap());
