@@ -15,7 +15,7 @@ pub struct Shop {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(
     key = "order:<id>", ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", renew = "2s",
     max_hold = "1m", hold_at_least = "1s", compensate = refund(id, &reason), reentrant, crate = ::locks
@@ -35,11 +35,11 @@ async fn refund(id: u64, reason: &LostReason) -> Result<u64, LockError> {
     return Ok(id);
 }
 
-/// With options that are known when it is called.
+/// With options that are evaluated at run time.
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(
     key = "settings", ttl = ttl, on_conflict = "retry", wait = ttl * 2, renew = ttl / 4, max_hold = ttl * 4,
     hold_at_least = ttl, error = |error| return error.to_string(), crate = ::locks
@@ -48,11 +48,11 @@ pub async fn settings(ttl: Duration) -> Result<Duration, String> {
     return Ok(std::future::ready(ttl).await);
 }
 
-/// With keys and permits that are known when it is called.
+/// With keys and permits that are evaluated at run time.
 ///
 /// # Errors
 ///
-/// When the locks cannot be had.
+/// Fails if the locks cannot be acquired.
 #[distributed_lock(keys = tables, permits = limit, crate = ::locks)]
 pub async fn export(tables: &[String], limit: u32) -> Result<usize, LockError> {
     return Ok(std::future::ready(tables.len()).await);
@@ -62,17 +62,17 @@ pub async fn export(tables: &[String], limit: u32) -> Result<usize, LockError> {
 ///
 /// # Errors
 ///
-/// When the locks cannot be had.
+/// Fails if the locks cannot be acquired.
 #[distributed_lock(keys = ids.iter().map(|id| return format!("order:{id}")), crate = ::locks)]
 pub async fn ship_all(ids: &[u64]) -> Result<usize, LockError> {
     return Ok(std::future::ready(ids.len()).await);
 }
 
-/// With an error that a function makes.
+/// Converts the lock error with a function.
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "error", on_conflict = "retry", wait = "forever", error = refused, crate = ::locks)]
 pub async fn error() -> Result<(), std::io::Error> {
     return std::future::ready(Ok(())).await;
@@ -86,7 +86,7 @@ fn refused(error: LockError) -> std::io::Error {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "order", on_conflict = "skip", crate = locks)]
 #[allow(clippy::unused_async)]
 pub async fn one() -> Result<(), LockError> {
@@ -97,7 +97,7 @@ pub async fn one() -> Result<(), LockError> {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "<a>:<r#type>", compensate = nothing(), crate = ::locks)]
 #[allow(clippy::too_many_arguments)]
 pub async fn parameters(
@@ -133,7 +133,7 @@ async fn nothing() -> Result<Vec<u8>, LockError> {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = name.to_owned(), crate = ::locks)]
 pub async fn generic<'a, T: Clone + Send + Sync, F: Fn(&T) + Send>(
     name: &'a str,
@@ -150,7 +150,7 @@ impl Shop {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[distributed_lock(key = "shop:<self.id>", manager = self.locks, crate = ::locks)]
     pub async fn shared(&self) -> Result<u64, LockError> {
         std::future::ready(()).await;
@@ -161,7 +161,7 @@ impl Shop {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[distributed_lock(key = "shop:<self.id>", crate = ::locks)]
     pub async fn exclusive(&mut self) -> Result<&mut Self, LockError> {
         std::future::ready(()).await;
@@ -173,7 +173,7 @@ impl Shop {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[distributed_lock(key = "shop:<self.id>", compensate = self.undo(), crate = ::locks)]
     pub async fn owned(mut self) -> Result<Self, LockError> {
         std::future::ready(()).await;
@@ -185,7 +185,7 @@ impl Shop {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[distributed_lock(key = "shop:<self.id>", crate = ::locks)]
     pub async fn counted(self: Arc<Self>) -> Result<u64, LockError> {
         std::future::ready(()).await;
@@ -235,7 +235,7 @@ made! {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     made(id),
     "made:<id>",
     {

@@ -1,4 +1,4 @@
-//! Functions whose calls may be stored.
+//! Functions with `on_conflict = "queue"`.
 
 use locks::jobs::Outcome;
 use locks::{LockError, LockManager, LostReason, distributed_lock};
@@ -11,7 +11,7 @@ pub struct Order {
     lines: Vec<String>,
 }
 
-/// What a worker has itself.
+/// The state that a worker provides.
 #[derive(Debug)]
 pub struct Db {
     locks: LockManager,
@@ -21,7 +21,7 @@ pub struct Db {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(
     key = "order:<order.id>", ttl = "10s", on_conflict = "queue", delay = "2s", attempts = 3, renew = "2s",
     max_hold = "1m", hold_at_least = "1s", compensate = refund(db, note, &reason), reentrant, manager = db.locks,
@@ -57,22 +57,22 @@ async fn refund(db: &Db, note: String, reason: &LostReason) -> Result<Outcome<u6
     return Ok(Outcome::Done(0));
 }
 
-/// Of one expression, and with nothing to store.
+/// Has a body of one expression, and no arguments.
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "order", on_conflict = "queue", crate = locks)]
 #[allow(clippy::unused_async)]
 pub async fn one() -> Result<(), LockError> {
     return Ok(());
 }
 
-/// A state that is taken apart.
+/// Destructures its state.
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "apart:<first>", on_conflict = "queue", crate = ::locks)]
 pub async fn apart(#[state] &(first, _): &(u8, u8), #[state] _: &u8) -> Result<(), LockError> {
     let _first = std::future::ready(first).await;
@@ -92,7 +92,7 @@ made! {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     made(id: u64),
     "made:<id>",
     {

@@ -1,6 +1,6 @@
-//! Functions where no name means what it usually does.
+//! Functions in a module that shadows the standard names.
 
-#![allow(dead_code, unused_macros)] // the names need only be there
+#![allow(dead_code, unused_macros)] // the names exist only to shadow others
 
 use locks::distributed_lock;
 
@@ -41,7 +41,7 @@ macro_rules! submit {
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(
     key = "shadowed:<id>", ttl = "10s", on_conflict = "retry", backoff = "1ms..2ms", compensate = undo(id, &reason),
     crate = ::locks
@@ -60,7 +60,7 @@ async fn undo(id: u8, reason: &::locks::LostReason) -> ::std::result::Result<u8,
 ///
 /// # Errors
 ///
-/// When the lock cannot be had.
+/// Fails if the lock cannot be acquired.
 #[distributed_lock(key = "queued:<id>", on_conflict = "queue", crate = ::locks)]
 pub async fn queued(
     #[serde(default)] id: u8,
@@ -78,7 +78,7 @@ pub mod bare {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[::locks::distributed_lock(key = "queued:<id>", on_conflict = "queue", crate = ::locks)]
     pub async fn queued(
         #[serde(default)] id: u8,
@@ -92,7 +92,7 @@ pub mod bare {
     ///
     /// # Errors
     ///
-    /// When the lock cannot be had.
+    /// Fails if the lock cannot be acquired.
     #[::locks::distributed_lock(key = "bare:<id>", on_conflict = "skip", crate = ::locks)]
     pub async fn ship(id: u8, (_, _): (u8, u8)) -> ::std::result::Result<(), ::locks::LockError> {
         let _id = ::std::future::ready(id).await;

@@ -1,5 +1,5 @@
-//! What the compiler says: every misuse of the attribute is an error at its place (`err`). What is no
-//! misuse (`ok`) is compiled, and run, as a part of the test `shapes`. `cargo xtask ui --bless` accepts new messages.
+//! Compile-fail tests: each misuse of the attribute in `err` must cause the recorded error. The valid
+//! uses in `ok` are compiled into the suite `shapes`. `cargo xtask ui --bless` records new messages.
 
 #![allow(clippy::expect_used, reason = "a test may")]
 
@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 
 #[test]
 fn misuse_is_refused() {
-    // One project for all: every fixture shares its dependencies. No `pass` among them: with one, trybuild builds
-    // all dependencies once more, and one fixture after the other. What must pass is compiled into `shapes`.
+    // There is no `pass` case, because with one trybuild builds all dependencies again, and then the
+    // cases one at a time.
     let cases = trybuild::TestCases::new();
     cases.compile_fail("err/*/*.rs");
 }
 
-/// A message that nobody asked for is as bad as a missing one: a fixture has one error, or says how many.
+/// Catches follow-up errors: a case has one error, unless it declares more with `//! errors: N`.
 #[test]
-fn every_misuse_has_exactly_its_errors() {
+fn each_case_has_declared_number_of_errors() {
     let mut wrong = Vec::new();
     let fixtures = fixtures();
-    assert!(fixtures.len() > 80, "the fixtures are not where they were");
+    assert!(fixtures.len() > 80, "too few cases were found");
     for fixture in fixtures {
         let source = fs::read_to_string(&fixture).expect("a fixture is readable");
         let expected = source
@@ -42,7 +42,7 @@ fn every_misuse_has_exactly_its_errors() {
 }
 
 #[test]
-fn every_pinned_message_belongs_to_a_fixture() {
+fn each_stderr_file_has_its_case() {
     for category in fs::read_dir(directory()).expect("the fixtures are there") {
         let category = category.expect("a category is readable").path();
         for file in fs::read_dir(category).expect("a category is a folder") {

@@ -1,4 +1,4 @@
-//! Functions whose calls may be stored, in every form.
+//! Functions with `on_conflict = "queue"`, in every form.
 
 use lock_runtime::jobs::{Outcome, Queued, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -163,7 +163,7 @@ fn in_a_body() -> impl Future<Output = Result<(), LockError>> + Send {
     local(Local(1))
 }
 
-/// The states that the functions above need, but for one.
+/// Adds all but one of the state values that the functions above need.
 pub(crate) fn lend_all_but_one(worker: lock_runtime::jobs::Worker) -> lock_runtime::jobs::Worker {
     let clock: Arc<dyn Fn() -> u64 + Send + Sync> = Arc::new(|| 7);
     let order = Order {

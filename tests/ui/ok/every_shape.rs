@@ -1,4 +1,4 @@
-//! Functions of every shape, under lints that would blame the expansion. What they do when they run is
+//! Functions of every shape, under strict lints that the expansion must not trigger. Their behaviour is
 //! tested in `tests/shapes`.
 
 #![deny(

@@ -1,5 +1,5 @@
-//! What the body's last expression leaves behind is dropped as the edition of the function's own
-//! crate says.
+//! Temporaries of the body's tail expression are dropped by the rules of the edition of the
+//! function's own crate.
 
 #![allow(
     missing_docs,
@@ -15,7 +15,7 @@ use std::sync::Mutex;
 
 type Log = Mutex<Vec<&'static str>>;
 
-/// Writes its name down when it is dropped.
+/// Logs its name when it is dropped.
 struct Noted<'log>(&'static str, &'log Log);
 
 impl Noted<'_> {
@@ -43,7 +43,7 @@ async fn locked(log: &Log, _parameter: Noted<'_>) -> Result<usize, LockError> {
 }
 
 #[test]
-fn a_guard_in_the_last_expression_lives_as_long_as_without_the_lock() {
+fn tail_expression_temporary_drops_as_in_plain_function() {
     LockManager::in_memory().install().expect("nobody else installs one");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let (without, with) = (Log::default(), Log::default());

@@ -1,4 +1,4 @@
-//! Annotated functions under lints that would blame the attribute's expansion, if they could;
+//! Checks that the attribute's expansion triggers none of the strictest lints, in
 //! edition 2024.
 
 #[path = "../../functions.rs"]
