@@ -4,7 +4,7 @@ use lock_tests::{Fixture, each_backend};
 
 use crate::functions::{ship, ship_by_default, ship_short_delay, ship_with_receipt};
 use crate::support::{
-    Action, Shop, WorkerTask, assert_exclusive, hold, ticket_of, until_dead, until_done, until_postponed,
+    Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, ticket_of, until_dead, until_done, until_postponed,
 };
 
 #[tokio::test]
@@ -139,6 +139,23 @@ async fn jobs_of_different_functions_and_delays_keep_order() {
             shop.finished(),
             ["ship", "ship soon", "by default", "with receipt", "last"]
         );
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn dead_letters_block_no_later_job() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        shop.enqueue_free(1, "fails", fail()).await;
+        shop.enqueue(1, "panics", Action::Panic("on purpose".into())).await;
+        let same_key = shop.enqueue(1, "same key", Action::Succeed).await;
+        let other_key = shop.enqueue_free(2, "other key", Action::Succeed).await;
+        let worker = shop.work(locks);
+        until_done(locks, same_key).await;
+        until_done(locks, other_key).await;
+        assert_eq!(counts(locks).await, [0, 0, 0, 2]);
         worker.stop().await;
     })
     .await;

@@ -22,20 +22,11 @@ pub(crate) fn payload(server: &RedisServer, ticket: Ticket) -> Value {
 #[tokio::test]
 async fn payload_has_named_arguments_and_no_state() {
     each_backend(async |fixture| {
-        let shop = Shop::new(fixture.manager());
-        let _held = hold(fixture.another_manager(), 7).await;
-        let ticket = shop
-            .enqueue(7, "with \"quotes\", ünïcode and a\nline", Action::Sleep { ms: 3 })
-            .await;
+        let (shop, name) = (Shop::new(fixture.manager()), "with \"quotes\", ünïcode and a\nline");
+        let ticket = shop.enqueue_free(7, name, Action::Sleep { ms: 3 }).await;
         let job = get_job(fixture.another_manager(), ticket).await;
-        assert_eq!(
-            parsed(job.arguments()),
-            json!({
-                "order": 7,
-                "name": "with \"quotes\", ünïcode and a\nline",
-                "act": { "Sleep": { "ms": 3 } },
-            })
-        );
+        let arguments = json!({ "order": 7, "name": name, "action": { "Sleep": { "ms": 3 } } });
+        assert_eq!(parsed(job.arguments()), arguments);
         assert_eq!(job.function(), Some("jobs::functions::ship"));
     })
     .await;
@@ -80,7 +71,7 @@ async fn redis_payload_is_versioned_json() {
     assert_eq!(payload["function"], json!("jobs::functions::ship"));
     assert_eq!(
         payload["arguments"],
-        json!({ "order": 7, "name": "job", "act": "Succeed" })
+        json!({ "order": 7, "name": "job", "action": "Succeed" })
     );
 }
 
