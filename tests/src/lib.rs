@@ -59,6 +59,7 @@ pub mod authority;
 pub mod backends;
 pub mod cancellation;
 pub mod cluster_group;
+pub mod common;
 pub mod config;
 pub mod contest;
 pub mod etcd;

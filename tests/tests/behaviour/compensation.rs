@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, free_soon, held, ms, soon};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
 
-use crate::support::{BodyError, Count, End, Gate, Log, SOON, end, free_soon, held, ms, soon};
+use crate::support::{BodyError, ENDS, End, Log, LogOnDrop, end, run_to_end};
 
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
@@ -18,15 +19,6 @@ async fn refund(id: u64, reason: &LostReason, log: &Log) -> Result<Outcome, Lock
     Ok(Outcome::Refunded(id, *reason))
 }
 
-/// Says that it was dropped.
-struct Local(Log);
-
-impl Drop for Local {
-    fn drop(&mut self) {
-        self.0.say("local dropped");
-    }
-}
-
 #[distributed_lock(
     key = "order:<id>",
     ttl = "6s",
@@ -35,56 +27,27 @@ impl Drop for Local {
     manager = locks
 )]
 async fn ship(locks: LockManager, id: u64, gate: Gate, log: Log) -> Result<Outcome, LockError> {
-    let _local = Local(log.clone());
+    let _local = LogOnDrop(log.clone());
     gate.pass().await;
     log.say("shipped");
     Ok(Outcome::Shipped)
 }
 
 #[tokio::test]
-async fn the_output_of_the_compensation_becomes_the_functions_output() {
-    each_backend(async |fixture: Fixture| {
+async fn the_compensation_runs_once_and_after_the_body_was_dropped() {
+    each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
         gate.entered().await;
         fixture.another_manager().force_release("order:7").await.unwrap();
         let outcome = soon("the compensation ends", call).await.unwrap().unwrap();
         assert_eq!(outcome, Outcome::Refunded(7, LostReason::Missing));
+        assert_eq!(log.lines(), ["dropped", "refunded"]);
     })
     .await;
 }
 
-#[tokio::test]
-async fn the_compensation_runs_once_and_after_the_body_was_dropped() {
-    each_backend(async |fixture: Fixture| {
-        let (gate, log) = (Gate::default(), Log::default());
-        let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
-        gate.entered().await;
-        fixture.another_manager().force_release("order:7").await.unwrap();
-        soon("the compensation ends", call).await.unwrap().unwrap();
-        assert_eq!(log.lines(), ["local dropped", "refunded"]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn there_is_no_compensation_for_a_body_that_finished_while_the_lease_was_valid() {
-    each_backend(async |fixture: Fixture| {
-        let (gate, log) = (Gate::default(), Log::default());
-        gate.open();
-        let outcome = ship(fixture.manager().clone(), 7, gate, log.clone()).await.unwrap();
-        assert_eq!(outcome, Outcome::Shipped);
-        assert_eq!(log.lines(), ["shipped", "local dropped"]);
-    })
-    .await;
-}
-
-#[distributed_lock(
-    key = "job",
-    ttl = "20s",
-    compensate = note(compensated),
-    manager = locks
-)]
+#[distributed_lock(key = "job", ttl = "20s", compensate = note(compensated), manager = locks)]
 async fn ends(locks: LockManager, compensated: Count, gate: Gate, how: End) -> Result<(), BodyError> {
     gate.pass().await;
     end(how).await
@@ -97,37 +60,29 @@ async fn note(compensated: Count) -> Result<(), BodyError> {
 
 #[tokio::test]
 async fn there_is_no_compensation_for_a_body_that_ends_by_itself_in_whatever_way() {
-    each_backend(async |fixture: Fixture| {
-        for how in crate::support::ENDS {
-            let (compensated, gate) = (Count::default(), Gate::default());
-            let call = ends(fixture.manager().clone(), compensated.clone(), gate.clone(), how);
-            crate::support::run_to_end(call, &gate, how).await;
-            free_soon(fixture.another_manager(), "job").await;
-            assert_eq!(compensated.get(), 0, "{how:?}");
-        }
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for how in ENDS {
+        let (compensated, gate) = (Count::default(), Gate::default());
+        let call = ends(fixture.manager().clone(), compensated.clone(), gate.clone(), how);
+        run_to_end(call, &gate, how).await;
+        free_soon(fixture.another_manager(), "job").await;
+        assert_eq!(compensated.get(), 0, "{how:?}");
+    }
 }
 
 #[tokio::test]
 async fn there_is_no_compensation_for_a_call_that_was_refused() {
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
-        let compensated = Count::default();
-        let call = ends(
-            fixture.manager().clone(),
-            compensated.clone(),
-            Gate::default(),
-            End::Returns,
-        );
-        let error = call.await.unwrap_err();
-        assert!(matches!(error, BodyError::Lock(error) if error.is_conflict()));
-        assert_eq!(compensated.get(), 0);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
+    let compensated = Count::default();
+    let locks = fixture.manager().clone();
+    let call = ends(locks, compensated.clone(), Gate::default(), End::Returns);
+    let error = call.await.unwrap_err();
+    assert!(matches!(error, BodyError::Lock(error) if error.is_conflict()));
+    assert_eq!(compensated.get(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_error_of_the_compensation_is_the_functions_error() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = breaks(), manager = locks)]
     async fn endless(locks: &LockManager) -> Result<(), BodyError> {
@@ -136,45 +91,24 @@ async fn the_error_of_the_compensation_is_the_functions_error() {
     async fn breaks() -> Result<(), BodyError> {
         Err(BodyError::Failed)
     }
-    each_backend(async |fixture: Fixture| {
-        let error = soon("the compensation ends", endless(fixture.manager()))
-            .await
-            .unwrap_err();
-        assert!(matches!(error, BodyError::Failed), "{error:?}");
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let error = soon("the compensation ends", endless(&locks)).await.unwrap_err();
+    assert!(matches!(error, BodyError::Failed), "{error:?}");
 }
 
 async fn why(reason: LostReason) -> Result<LostReason, LockError> {
     Ok(reason)
 }
 
-#[tokio::test]
-async fn the_compensation_learns_that_the_lease_expired() {
-    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = why(reason), manager = locks)]
-    async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
-        std::future::pending().await
-    }
-    each_backend(async |fixture: Fixture| {
-        let reason = soon("the compensation ends", expires(fixture.manager())).await.unwrap();
-        assert_eq!(reason, LostReason::Expired);
-    })
-    .await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_compensation_learns_that_max_hold_was_over() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "200ms", max_hold = "3200ms", compensate = why(reason), manager = locks)]
     async fn held_too_long(locks: &LockManager) -> Result<LostReason, LockError> {
         std::future::pending().await
     }
-    each_backend(async |fixture: Fixture| {
-        let reason = soon("the compensation ends", held_too_long(fixture.manager()))
-            .await
-            .unwrap();
-        assert_eq!(reason, LostReason::MaxHold);
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let reason = soon("the compensation ends", held_too_long(&locks)).await.unwrap();
+    assert_eq!(reason, LostReason::MaxHold);
 }
 
 #[distributed_lock(key = "job", ttl = "20s", renew = "2s", compensate = why(reason), manager = locks)]
@@ -183,48 +117,38 @@ async fn endless(locks: LockManager, gate: Gate) -> Result<LostReason, LockError
     std::future::pending().await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_compensation_learns_that_another_took_the_lock() {
-    each_backend(async |fixture: Fixture| {
-        let gate = Gate::default();
-        let call = spawn(endless(fixture.manager().clone(), gate.clone()));
-        gate.entered().await;
-        let next = fixture.another_manager().lock("job").wait(SOON);
-        let free = fixture.another_manager().force_release("job");
-        let (next, freed) = tokio::join!(next.acquire(), free);
-        assert!(freed.unwrap());
-        let reason = soon("the compensation ends", call).await.unwrap().unwrap();
-        assert_eq!(reason, LostReason::Taken);
-        next.unwrap().release().await.unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let gate = Gate::default();
+    let call = spawn(endless(fixture.manager().clone(), gate.clone()));
+    gate.entered().await;
+    let next = fixture.another_manager().lock("job").wait(BELOW_DEFAULT_WAIT);
+    let free = fixture.another_manager().force_release("job");
+    let (next, freed) = tokio::join!(next.acquire(), free);
+    assert!(freed.unwrap());
+    let reason = soon("the compensation ends", call).await.unwrap().unwrap();
+    assert_eq!(reason, LostReason::Taken);
+    next.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn the_compensation_learns_that_the_manager_was_shut_down() {
-    each_backend(async |fixture: Fixture| {
-        let gate = Gate::default();
-        let call = spawn(endless(fixture.manager().clone(), gate.clone()));
-        gate.entered().await;
-        soon("it shuts down", fixture.manager().shutdown(Duration::ZERO)).await;
-        let reason = soon("the compensation ends", call).await.unwrap().unwrap();
-        assert_eq!(reason, LostReason::Shutdown);
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let gate = Gate::default();
+    let call = spawn(endless(locks.clone(), gate.clone()));
+    gate.entered().await;
+    soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
+    let reason = soon("the compensation ends", call).await.unwrap().unwrap();
+    assert_eq!(reason, LostReason::Shutdown);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
     #[derive(Clone)]
     struct Basket(Vec<u8>);
 
-    #[distributed_lock(
-        key = "job",
-        ttl = "1s",
-        renew = false,
-        compensate = give_back(basket, id),
-        manager = locks
-    )]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = give_back(basket, id), manager = locks)]
     async fn eats(locks: &LockManager, mut basket: Basket, mut id: u8) -> Result<(Vec<u8>, u8), LockError> {
         basket.0.clear();
         id += 1;
@@ -234,14 +158,12 @@ async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
     async fn give_back(basket: Basket, id: u8) -> Result<(Vec<u8>, u8), LockError> {
         Ok((basket.0, id))
     }
-    each_backend(async |fixture: Fixture| {
-        let call = eats(fixture.manager(), Basket(vec![1, 2]), 7);
-        assert_eq!(soon("the compensation ends", call).await.unwrap(), (vec![1, 2], 7));
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let call = eats(&locks, Basket(vec![1, 2]), 7);
+    assert_eq!(soon("the compensation ends", call).await.unwrap(), (vec![1, 2], 7));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_the_compensation_does_not_name_need_not_be_clone() {
     struct Unique(u8);
 
@@ -253,14 +175,12 @@ async fn what_the_compensation_does_not_name_need_not_be_clone() {
     async fn give_up() -> Result<u8, LockError> {
         Ok(0)
     }
-    each_backend(async |fixture: Fixture| {
-        let call = keeps(fixture.manager(), Unique(1));
-        assert_eq!(soon("the compensation ends", call).await.unwrap(), 0);
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let call = keeps(&locks, Unique(1));
+    assert_eq!(soon("the compensation ends", call).await.unwrap(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_compensation_runs_without_a_lease() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = looks(), manager = locks)]
     async fn expires(locks: &LockManager) -> Result<bool, LockError> {
@@ -270,11 +190,9 @@ async fn the_compensation_runs_without_a_lease() {
         tokio::task::yield_now().await;
         Ok(current().is_none())
     }
-    each_backend(async |fixture: Fixture| {
-        let none = soon("the compensation ends", expires(fixture.manager())).await.unwrap();
-        assert!(none, "current() is Some in a compensation");
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let none = soon("the compensation ends", expires(&locks)).await.unwrap();
+    assert!(none, "current() is Some in a compensation");
 }
 
 #[tokio::test]
@@ -286,11 +204,11 @@ async fn the_compensation_runs_without_the_lock() {
         std::future::pending().await
     }
     async fn takes(others: LockManager) -> Result<bool, LockError> {
-        let guard = others.lock("job").wait(SOON).acquire().await?;
+        let guard = others.lock("job").wait(BELOW_DEFAULT_WAIT).acquire().await?;
         guard.release().await?;
         Ok(true)
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let gate = Gate::default();
         let others = fixture.another_manager().clone();
         let call = spawn(endless(fixture.manager().clone(), others, gate.clone()));
@@ -301,7 +219,7 @@ async fn the_compensation_runs_without_the_lock() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_compensation_that_is_dropped_does_not_run_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = hangs(begun), manager = locks)]
     async fn expires(locks: LockManager, begun: Count) -> Result<(), LockError> {
@@ -311,19 +229,20 @@ async fn a_compensation_that_is_dropped_does_not_run_again() {
         begun.add();
         std::future::pending().await
     }
-    each_backend(async |fixture: Fixture| {
-        let begun = Count::default();
-        let call = spawn(expires(fixture.manager().clone(), begun.clone()));
-        eventually("the compensation has begun", SOON, async || begun.get() == 1).await;
-        call.abort();
-        assert!(call.await.unwrap_err().is_cancelled());
-        free_soon(fixture.another_manager(), "job").await;
-        assert_eq!(begun.get(), 1);
+    let fixture = Fixture::memory().await;
+    let begun = Count::default();
+    let call = spawn(expires(fixture.manager().clone(), begun.clone()));
+    eventually("the compensation has begun", BELOW_DEFAULT_WAIT, async || {
+        begun.get() == 1
     })
     .await;
+    call.abort();
+    assert!(call.await.unwrap_err().is_cancelled());
+    free_soon(fixture.another_manager(), "job").await;
+    assert_eq!(begun.get(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_body_that_finished_before_its_lease_would_have_been_lost_keeps_its_output() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = note_one(again), manager = locks)]
     async fn quick(locks: &LockManager, again: Count) -> Result<u8, LockError> {
@@ -333,15 +252,10 @@ async fn a_body_that_finished_before_its_lease_would_have_been_lost_keeps_its_ou
         again.add();
         Ok(2)
     }
-    each_backend(async |fixture: Fixture| {
-        let again = Count::default();
-        assert_eq!(quick(fixture.manager(), again.clone()).await.unwrap(), 1);
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < ms(1100) {
-            tokio::time::sleep(ms(10)).await;
-        }
-        assert_eq!(again.get(), 0);
-        assert!(!held(fixture.another_manager(), "job").await);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let again = Count::default();
+    assert_eq!(quick(fixture.manager(), again.clone()).await.unwrap(), 1);
+    tokio::time::sleep(ms(1100)).await;
+    assert_eq!(again.get(), 0);
+    assert!(!held(fixture.another_manager(), "job").await);
 }

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
+use lock_tests::common::ms;
 use lock_tests::{Fixture, RedlockGroup, each_backend, poll_until, until_waited_for};
-
-use crate::support::ms;
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -44,7 +43,7 @@ async fn all_are_told(locks: &LockManager, holder: &str) {
 
 #[tokio::test]
 async fn a_conflict_names_the_holder_and_its_remaining_time() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").ttl(TTL).acquire().await.unwrap();
         all_are_told(fixture.manager(), "two").await;
         // Also where the holder is of the same process.
@@ -79,7 +78,7 @@ async fn a_conflict_with_a_foreign_client_has_a_holder_without_a_label() {
 
 #[tokio::test]
 async fn a_waiter_behind_others_learns_the_last_holder() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let held = locks.lock("job").ttl(TTL).acquire().await.unwrap();
         let mut first = Box::pin(locks.lock("job").ttl(TTL).wait(TTL).acquire());

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
+use lock_tests::common::{drift, free_soon, ms};
 use lock_tests::{Fixture, each_backend, spawn};
 
-use crate::support::{drift, free_soon, key_here, ms};
+use crate::support::key_here;
 
 const TTL: Duration = Duration::from_secs(20);
 
@@ -15,14 +16,12 @@ async fn outside_a_body_there_is_no_current_lease() {
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        assert!(current().is_none());
-        short(fixture.manager()).await.unwrap();
-        assert!(current().is_none());
-        fixture.manager().lock("job").run(async {}).await.unwrap();
-        assert!(current().is_none());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    assert!(current().is_none());
+    short(&locks).await.unwrap();
+    assert!(current().is_none());
+    locks.lock("job").run(async {}).await.unwrap();
+    assert!(current().is_none());
 }
 
 #[test]
@@ -32,11 +31,9 @@ fn outside_a_runtime_there_is_no_current_lease() {
 
 #[tokio::test]
 async fn a_guard_makes_no_current_lease() {
-    each_backend(async |fixture: Fixture| {
-        let _guard = fixture.manager().lock("job").acquire().await.unwrap();
-        assert!(current().is_none());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let _guard = locks.lock("job").acquire().await.unwrap();
+    assert!(current().is_none());
 }
 
 #[tokio::test]
@@ -53,15 +50,6 @@ async fn inside_a_body_the_current_lease_is_its_holds() {
         Ok(())
     }
     each_backend(async |fixture: Fixture| body(fixture.manager(), "a b").await.unwrap()).await;
-}
-
-#[tokio::test]
-async fn the_body_of_run_has_a_current_lease_too() {
-    each_backend(async |fixture: Fixture| {
-        let key = fixture.manager().lock("job").run(async { key_here() }).await.unwrap();
-        assert_eq!(key, "job");
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -83,7 +71,8 @@ async fn what_a_body_calls_sees_the_bodys_lease_before_and_after_every_await() {
         assert_eq!(joined, ((), ()));
         Ok(())
     }
-    each_backend(async |fixture: Fixture| body(fixture.manager()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    body(&locks).await.unwrap();
 }
 
 #[tokio::test]
@@ -104,7 +93,8 @@ async fn inside_nested_bodies_the_current_lease_is_the_innermost() {
         assert_eq!((a?.as_str(), b.as_str()), ("inner", "outer"));
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(&locks).await.unwrap();
 }
 
 #[tokio::test]
@@ -121,25 +111,21 @@ async fn what_a_body_drops_sees_the_bodys_lease() {
         tokio::task::yield_now().await;
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        let mut saw = false;
-        body(fixture.manager(), &mut saw).await.unwrap();
-        assert!(saw);
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let mut saw = false;
+    body(&locks, &mut saw).await.unwrap();
+    assert!(saw);
 }
 
 #[tokio::test]
 async fn a_lease_that_leaves_its_body_is_not_held_any_more() {
-    each_backend(async |fixture: Fixture| {
-        let body = async { current().unwrap() };
-        let lease = fixture.manager().lock("job").run(body).await.unwrap();
-        assert!(!lease.is_held());
-        assert_eq!(lease.remaining(), Duration::ZERO);
-        assert!(lease.ensure_held().is_err());
-        assert_eq!(lease.key().as_str(), "job");
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let body = async { current().unwrap() };
+    let lease = locks.lock("job").run(body).await.unwrap();
+    assert!(!lease.is_held());
+    assert_eq!(lease.remaining(), Duration::ZERO);
+    assert!(lease.ensure_held().is_err());
+    assert_eq!(lease.key().as_str(), "job");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,13 +139,11 @@ async fn bodies_that_move_between_threads_keep_their_own_lease() {
         }
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        let bodies: Vec<_> = (0..32).map(|id| spawn(body(fixture.manager().clone(), id))).collect();
-        for body in bodies {
-            body.await.unwrap().unwrap();
-        }
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let bodies: Vec<_> = (0..32).map(|id| spawn(body(locks.clone(), id))).collect();
+    for body in bodies {
+        body.await.unwrap().unwrap();
+    }
 }
 
 #[tokio::test]
@@ -177,16 +161,11 @@ async fn after_a_panic_the_surrounding_lease_is_what_it_was() {
         AssertUnwindSafe(panics(locks)).catch_unwind().await.unwrap_err();
         Ok(key_here())
     }
-    each_backend(async |fixture: Fixture| {
-        AssertUnwindSafe(panics(fixture.manager()))
-            .catch_unwind()
-            .await
-            .unwrap_err();
-        assert!(current().is_none());
-        // Its release continues in the background.
-        free_soon(fixture.manager(), "inner").await;
-        assert_eq!(outer(fixture.manager()).await.unwrap(), "outer");
-        assert!(current().is_none());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    AssertUnwindSafe(panics(&locks)).catch_unwind().await.unwrap_err();
+    assert!(current().is_none());
+    // Its release continues in the background.
+    free_soon(&locks, "inner").await;
+    assert_eq!(outer(&locks).await.unwrap(), "outer");
+    assert!(current().is_none());
 }

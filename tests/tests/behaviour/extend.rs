@@ -3,42 +3,11 @@
 use std::time::Duration;
 
 use lock_runtime::{LockManager, LostReason};
-use lock_tests::{Fixture, each_backend, each_topology, eventually};
+use lock_tests::common::{ms, soon};
+use lock_tests::{Fixture, each_backend};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{SOON, ms, soon};
-
 const TTL: Duration = Duration::from_secs(60);
-
-#[tokio::test]
-async fn extend_resets_ttl_here_and_on_the_server() {
-    let test = async |fixture: Fixture| {
-        let guard = fixture
-            .manager()
-            .lock("job")
-            .ttl(TTL)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
-        let on_server = async || {
-            fixture
-                .another_manager()
-                .inspect("job")
-                .await
-                .unwrap()
-                .unwrap()
-                .remaining()
-        };
-        eventually("the ttl runs down", SOON, async || on_server().await < TTL - ms(1_000)).await;
-        let (before, asked) = (guard.lease().remaining(), Instant::now());
-        guard.extend().await.unwrap();
-        assert!(guard.lease().remaining() + asked.elapsed() > before + ms(500));
-        assert!(on_server().await + asked.elapsed() > TTL - ms(500));
-        guard.release().await.unwrap();
-    };
-    tokio::join!(each_backend(&test), each_topology(ms(40), &test));
-}
 
 #[tokio::test]
 async fn extend_revives_no_lost_or_released_lease() {
@@ -60,13 +29,8 @@ async fn extend_revives_no_lost_or_released_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_expires_one_ttl_after_last_extend() {
-    let guard = LockManager::in_memory()
-        .lock("job")
-        .ttl(TTL)
-        .never_renew()
-        .acquire()
-        .await
-        .unwrap();
+    let request = LockManager::in_memory().lock("job").ttl(TTL).never_renew();
+    let guard = request.acquire().await.unwrap();
     for _ in 0..5 {
         sleep(TTL / 2).await;
         guard.extend().await.unwrap();

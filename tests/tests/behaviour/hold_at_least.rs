@@ -1,13 +1,18 @@
 //! `hold_at_least`: the lock stays held for the minimum time, however the body ended.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, spawn};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, free_soon, held, ms, runtime, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn};
+use tokio::time::Instant;
 
-use crate::support::{BodyError, ENDS, End, Gate, SOON, end, free_soon, held, ms, run_to_end, soon};
+use crate::support::{BodyError, ENDS, End, end, run_to_end};
 
 const LEAST: Duration = ms(1200);
+/// Far below [`TTL`], so that neither is taken for the other.
+const MINIMUM: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_secs(600);
 
 #[distributed_lock(key = "job:<ends>", ttl = "10s", hold_at_least = "1200ms", manager = locks)]
 async fn job(locks: LockManager, gate: Gate, ends: End) -> Result<(), BodyError> {
@@ -17,7 +22,7 @@ async fn job(locks: LockManager, gate: Gate, ends: End) -> Result<(), BodyError>
 
 /// Waits until the lock is free, and gives the moment when that was seen first.
 async fn taken_until(fixture: &Fixture, key: &str) -> Instant {
-    let next = fixture.another_manager().lock(key).wait(SOON * 3).acquire().await;
+    let next = fixture.another_manager().lock(key).wait(TIMEOUT).acquire().await;
     let freed = Instant::now();
     next.expect("the lock is free in the end").release().await.unwrap();
     freed
@@ -25,7 +30,7 @@ async fn taken_until(fixture: &Fixture, key: &str) -> Instant {
 
 #[tokio::test]
 async fn the_lock_stays_taken_for_hold_at_least_however_the_body_ended() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let one = async |ends: End| {
             let (gate, before) = (Gate::default(), Instant::now());
             run_to_end(job(fixture.manager().clone(), gate.clone(), ends), &gate, ends).await;
@@ -34,7 +39,7 @@ async fn the_lock_stays_taken_for_hold_at_least_however_the_body_ended() {
                 .duration_since(before);
             assert!(kept >= LEAST, "{ends}: only for {kept:?}");
             assert!(
-                kept < LEAST + SOON,
+                kept < LEAST + BELOW_DEFAULT_WAIT,
                 "{ends}: for {kept:?}, which is more than was asked for"
             );
         };
@@ -49,112 +54,34 @@ async fn nobody_gets_the_lock_meanwhile() {
     async fn short(locks: &LockManager) -> Result<(), BodyError> {
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         short(fixture.manager()).await.unwrap();
         assert!(held(fixture.another_manager(), "job").await);
-        assert!(
-            fixture
-                .another_manager()
-                .lock("job")
-                .try_acquire()
-                .await
-                .unwrap()
-                .is_none()
-        );
-        assert!(fixture.manager().lock("job").try_acquire().await.unwrap().is_none());
+        assert!(!can_acquire(fixture.another_manager(), "job").await);
+        assert!(!can_acquire(fixture.manager(), "job").await);
         fixture.another_manager().force_release("job").await.unwrap();
     })
     .await;
 }
 
-#[tokio::test]
-async fn hold_at_least_may_be_longer_than_the_ttl() {
-    #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", hold_at_least = "3600ms", manager = locks)]
-    async fn short(locks: &LockManager) -> Result<(), BodyError> {
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let before = Instant::now();
-        short(fixture.manager()).await.unwrap();
-        let kept = taken_until(&fixture, "job").await.duration_since(before);
-        assert!(kept >= ms(3600), "only for {kept:?}");
-    })
-    .await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hold_at_least_counts_from_the_acquisition_and_not_from_the_end_of_the_body() {
-    each_backend(async |fixture: Fixture| {
-        let gate = Gate::default();
-        let call = spawn(job(fixture.manager().clone(), gate.clone(), End::Returns));
-        gate.entered().await;
-        let begun = Instant::now();
-        while begun.elapsed() < LEAST {
-            tokio::time::sleep(ms(10)).await;
-        }
-        gate.open();
-        soon("the call returns", call).await.unwrap().unwrap();
-        assert!(
-            !held(fixture.another_manager(), "job:Returns").await,
-            "its time was over already"
-        );
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_guard_keeps_the_lock_for_hold_at_least_when_it_is_dropped() {
-    each_backend(async |fixture: Fixture| {
-        let before = Instant::now();
-        let guard = fixture
-            .manager()
-            .lock("job")
-            .hold_at_least(ms(800))
-            .acquire()
-            .await
-            .unwrap();
-        drop(guard);
-        let kept = taken_until(&fixture, "job").await.duration_since(before);
-        assert!(kept >= ms(800), "only for {kept:?}");
-        assert!(kept < SOON, "for {kept:?}");
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_guard_keeps_the_lock_for_hold_at_least_when_it_is_released() {
-    each_backend(async |fixture: Fixture| {
-        let before = Instant::now();
-        let guard = fixture
-            .manager()
-            .lock("job")
-            .hold_at_least(ms(800))
-            .acquire()
-            .await
-            .unwrap();
-        guard.release().await.unwrap();
-        let kept = taken_until(&fixture, "job").await.duration_since(before);
-        assert!(kept >= ms(800), "only for {kept:?}");
-        assert!(kept < SOON, "for {kept:?}");
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn the_manager_api_keeps_the_lock_for_hold_at_least_after_run() {
-    each_backend(async |fixture: Fixture| {
-        let before = Instant::now();
-        let lock = fixture.manager().lock("job").ttl(ms(10_000)).hold_at_least(ms(1500));
-        assert_eq!(lock.run(async { 5 }).await.unwrap(), 5);
-        let kept = taken_until(&fixture, "job").await.duration_since(before);
-        assert!(kept >= ms(1500), "only for {kept:?}");
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let gate = Gate::default();
+    let call = spawn(job(fixture.manager().clone(), gate.clone(), End::Returns));
+    gate.entered().await;
+    tokio::time::sleep(LEAST).await;
+    gate.open();
+    soon("the call returns", call).await.unwrap().unwrap();
+    assert!(
+        !held(fixture.another_manager(), "job:Returns").await,
+        "its time was over already"
+    );
 }
 
 #[tokio::test]
 async fn an_operator_can_end_hold_at_least() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(30_000)).hold_at_least(ms(20_000));
         drop(lock.acquire().await.unwrap());
         assert!(held(fixture.another_manager(), "job").await);
@@ -164,18 +91,121 @@ async fn an_operator_can_end_hold_at_least() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hold_at_least_counts_for_a_body_that_max_hold_ended() {
     #[distributed_lock(key = "job", ttl = "3s", max_hold = "3s", hold_at_least = "4500ms", manager = locks)]
     async fn endless(locks: &LockManager) -> Result<(), BodyError> {
         std::future::pending().await
     }
-    each_backend(async |fixture: Fixture| {
-        let before = Instant::now();
-        let ended = soon("max_hold is over", endless(fixture.manager())).await;
-        assert!(matches!(ended, Err(BodyError::Lock(error)) if error.is_lost()));
-        let kept = taken_until(&fixture, "job").await.duration_since(before);
-        assert!(kept >= ms(4500), "only for {kept:?}");
+    let fixture = Fixture::memory().await;
+    let before = Instant::now();
+    let ended = soon("max_hold is over", endless(fixture.manager())).await;
+    assert!(matches!(ended, Err(BodyError::Lock(error)) if error.is_lost()));
+    let kept = taken_until(&fixture, "job").await.duration_since(before);
+    assert!(kept >= ms(4500), "only for {kept:?}");
+}
+
+/// How much longer the lock stays taken; zero when it is free.
+async fn rest(manager: &LockManager, key: &str) -> Duration {
+    let holder = manager.inspect(key).await.unwrap();
+    holder.map_or(Duration::ZERO, |holder| holder.remaining())
+}
+
+/// Waits until the lock stays taken for the rest of [`MINIMUM`], and no longer.
+async fn taken_for_the_rest_only(manager: &LockManager, key: &str) {
+    let what = format!("the lock {key} stays taken for the rest of hold_at_least only");
+    eventually(&what, BELOW_DEFAULT_WAIT, async || {
+        let rest = rest(manager, key).await;
+        assert!(!rest.is_zero(), "the lock {key} is free before its time");
+        rest <= MINIMUM
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guard_dropped_in_a_plain_thread_keeps_the_lock_for_the_rest() {
+    each_backend(async |fixture| {
+        let request = fixture.manager().lock("job").ttl(TTL).hold_at_least(MINIMUM);
+        let guard = request.acquire().await.unwrap();
+        let dropped = std::thread::spawn(move || drop(guard)).join();
+        assert!(dropped.is_ok(), "the drop panicked");
+        taken_for_the_rest_only(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[test]
+fn a_guard_that_outlives_its_runtime_keeps_the_lock_for_the_rest() {
+    let locks = LockManager::in_memory();
+    let request = locks.lock("job").ttl(TTL).hold_at_least(MINIMUM);
+    let guard = runtime().block_on(request.acquire()).unwrap();
+    drop(guard);
+    runtime().block_on(taken_for_the_rest_only(&locks, "job"));
+}
+
+#[tokio::test]
+async fn a_run_on_a_runtime_without_timers_keeps_the_lock_for_the_rest() {
+    each_backend(async |fixture| {
+        let request = fixture.manager().lock("job").ttl(TTL).hold_at_least(MINIMUM);
+        let bare = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(request.run(async { 1 }))
+        };
+        let output = soon("the body ends", tokio::task::spawn_blocking(bare)).await;
+        assert_eq!(output.expect("it panicked").unwrap(), 1);
+        taken_for_the_rest_only(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_renewal_in_the_moment_of_a_release_keeps_the_lock_for_longer() {
+    const ROUNDS: u64 = 60;
+    const HOLDS: u32 = 50;
+    let locks = LockManager::in_memory();
+    for round in 0..ROUNDS {
+        let name = |hold: u32| format!("job:{round}:{hold}");
+        let mut guards = Vec::new();
+        for hold in 0..HOLDS {
+            let request = locks.lock(name(hold)).ttl(TTL).hold_at_least(MINIMUM);
+            guards.push(request.renew_every(ms(1)).acquire().await.unwrap());
+        }
+        // All are renewed together, every other millisecond; in each round they are released at
+        // another moment of that.
+        let (until, begun) = (Duration::from_micros(2000 + round * 100 % 2000), Instant::now());
+        while begun.elapsed() < until {
+            tokio::task::yield_now().await;
+        }
+        for guard in guards {
+            guard.release().await.unwrap();
+        }
+        for hold in 0..HOLDS {
+            taken_for_the_rest_only(&locks, &name(hold)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn hold_at_least_applies_after_drop_release_and_run() {
+    each_backend(async |fixture| {
+        let request = |key| fixture.manager().lock(key).ttl(TTL).hold_at_least(MINIMUM);
+        drop(request("drop").acquire().await.unwrap());
+        request("release").acquire().await.unwrap().release().await.unwrap();
+        assert_eq!(request("run").run(async { 5 }).await.unwrap(), 5);
+        for key in ["drop", "release", "run"] {
+            taken_for_the_rest_only(fixture.another_manager(), key).await;
+            assert!(rest(fixture.another_manager(), key).await > MINIMUM / 2, "{key}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn hold_at_least_may_exceed_ttl() {
+    each_backend(async |fixture| {
+        let request = fixture.manager().lock("job").ttl(TIMEOUT).hold_at_least(LONG);
+        request.run(async {}).await.unwrap();
+        assert!(rest(fixture.another_manager(), "job").await > LONG / 2);
     })
     .await;
 }

@@ -5,10 +5,9 @@ use std::time::{Duration, SystemTime};
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use lock_runtime::{Holder, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
+use lock_tests::common::{Gate, ms, soon};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, each_backend, eventually, spawn};
-
-use crate::support::{Gate, SOON, ms, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn};
 
 /// The holders of all locks with this prefix, sorted by key.
 async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
@@ -24,7 +23,7 @@ async fn keys(locks: &LockManager, prefix: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn every_held_lock_whose_key_begins_so_is_listed_once() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let mut guards = Vec::new();
         for numbers in Vec::from_iter(0..1_234).chunks(50) {
@@ -65,7 +64,7 @@ async fn a_holder_has_the_function_the_owner_and_the_time_of_its_request() {
         gate.pass().await;
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate, before) = (fixture.manager(), Gate::default(), SystemTime::now());
         let look = async {
             gate.entered().await;
@@ -90,7 +89,7 @@ async fn a_holder_has_the_function_the_owner_and_the_time_of_its_request() {
 
 #[tokio::test]
 async fn a_request_has_the_name_that_it_was_given_or_that_of_its_source_file() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let _named = locks.lock("a").name("projector").acquire().await.unwrap();
         let _unnamed = locks.lock("b").acquire().await.unwrap();
@@ -103,7 +102,7 @@ async fn a_request_has_the_name_that_it_was_given_or_that_of_its_source_file() {
 
 #[tokio::test]
 async fn a_manager_knows_the_fences_of_its_own_locks() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = locks.lock("job").acquire().await.unwrap();
         assert_eq!(holders(locks, "job").await[0].fence(), Some(guard.fence()));
@@ -118,20 +117,20 @@ async fn a_manager_knows_the_fences_of_its_own_locks() {
 
 #[tokio::test]
 async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = one.lock("job").acquire().await.unwrap();
         let wait = |locks: &LockManager, name| {
-            let acquire = locks.lock("job").name(name).wait(SOON * 10).acquire();
+            let acquire = locks.lock("job").name(name).wait(TIMEOUT * 3).acquire();
             spawn(async move { drop(acquire.await.unwrap()) })
         };
         let mut waiting: Vec<_> = (0..4).map(|_| wait(one, "first")).collect();
-        eventually("four calls wait", SOON, async || {
+        eventually("four calls wait", TIMEOUT, async || {
             holders(one, "").await[0].waiters() == 4
         })
         .await;
         waiting.extend((0..2).map(|_| wait(two, "second")));
-        eventually("six calls wait", SOON, async || {
+        eventually("six calls wait", TIMEOUT, async || {
             let inspected = two.inspect("job").await.unwrap().unwrap();
             let processes: Vec<_> = inspected
                 .waiting()
@@ -145,7 +144,7 @@ async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
         for task in waiting {
             soon("it gets the lock", task).await.unwrap();
         }
-        eventually("nobody waits or holds", SOON, async || {
+        eventually("nobody waits or holds", TIMEOUT, async || {
             holders(one, "").await.is_empty()
         })
         .await;
@@ -155,31 +154,34 @@ async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
 
 #[tokio::test]
 async fn calls_that_gave_up_are_not_counted() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _guard = one.lock("job").acquire().await.unwrap();
         for _ in 0..3 {
             let refused = two.lock("job").wait(ms(100)).acquire().await;
             assert!(refused.unwrap_err().is_conflict());
         }
-        eventually("nobody waits", SOON, async || holders(one, "").await[0].waiters() == 0).await;
+        eventually("nobody waits", TIMEOUT, async || {
+            holders(one, "").await[0].waiters() == 0
+        })
+        .await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_call_that_waited_holds_the_lock_since_it_got_it() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let guard = fixture.manager().lock("job").acquire().await.unwrap();
-        let acquire = fixture.another_manager().lock("job").wait(SOON).acquire();
+        let acquire = fixture.another_manager().lock("job").wait(TIMEOUT).acquire();
         let waiting = spawn(acquire);
-        eventually("it waits", SOON, async || {
+        eventually("it waits", TIMEOUT, async || {
             fixture.manager().inspect("job").await.unwrap().unwrap().waiters() == 1
         })
         .await;
         let began = SystemTime::now();
         // Longer than the longest time between two requests of a call that waits.
-        eventually("a second has passed", SOON, async || {
+        eventually("a second has passed", TIMEOUT, async || {
             began.elapsed().unwrap() > ms(1_000)
         })
         .await;
@@ -195,7 +197,7 @@ async fn a_call_that_waited_holds_the_lock_since_it_got_it() {
 
 #[tokio::test]
 async fn a_closed_manager_lists_nothing() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         fixture.manager().shutdown(Duration::ZERO).await;
         let error = fixture.manager().holders("").next().await.unwrap().unwrap_err();
         assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
@@ -205,7 +207,7 @@ async fn a_closed_manager_lists_nothing() {
 
 #[tokio::test]
 async fn the_holder_is_told_who_released_its_lock_by_force() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let traces = Traces::of_process();
         // One loses its lease at a renewal, the other one finds out at its release.
         for (kind, renew) in [("renewed", true), ("released", false)] {
@@ -223,7 +225,7 @@ async fn the_holder_is_told_who_released_its_lock_by_force() {
                 soon("the loss is noticed", guard.lease().lost()).await;
             }
             assert!(guard.release().await.unwrap_err().is_lost());
-            eventually("the holder's log names the operator", SOON, async || {
+            eventually("the holder's log names the operator", TIMEOUT, async || {
                 let told = traces.events(|event| event.fields.say(&key) && event.fields.say("alice@bastion"));
                 told.len() == 1 && told[0].is_warning()
             })

@@ -3,9 +3,10 @@
 use std::task::Poll;
 
 use lock_runtime::{Key, LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::common::Count;
+use lock_tests::each_backend;
 
-use crate::support::{Count, key_here};
+use crate::support::{errors_under_every_policy, key_here};
 
 const RAW: &str = "a b:c/d|e#f{g}%h<i>\u{e4}";
 
@@ -61,19 +62,15 @@ async fn a_key_from_segments_is_encoded_and_joined_with_colons() {
 
 #[tokio::test]
 async fn a_key_displays_without_the_namespace() {
-    let locks = LockManager::builder()
-        .url("memory://")
-        .namespace("shop:")
-        .connect()
-        .await
-        .unwrap();
+    let builder = LockManager::builder().url("memory://").namespace("shop:");
+    let locks = builder.connect().await.unwrap();
     let guard = locks.lock("order:1").acquire().await.unwrap();
     assert_eq!(guard.lease().key().to_string(), "order:1");
 }
 
 #[tokio::test]
 async fn a_key_of_1024_bytes_is_good_and_one_of_1025_is_not() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let longest = "k".repeat(1024);
         assert_eq!(Key::new(longest.clone()).unwrap().as_str(), longest);
         let guard = fixture.manager().lock(longest.clone()).acquire().await.unwrap();
@@ -82,14 +79,7 @@ async fn a_key_of_1024_bytes_is_good_and_one_of_1025_is_not() {
         let too_long = "k".repeat(1025);
         assert_invalid(Key::new(too_long.clone()).unwrap_err());
         assert_invalid(fixture.manager().lock(too_long.clone()).acquire().await.unwrap_err());
-        assert_invalid(
-            fixture
-                .manager()
-                .lock(too_long.clone())
-                .try_acquire()
-                .await
-                .unwrap_err(),
-        );
+        assert_invalid(fixture.manager().lock(&*too_long).try_acquire().await.unwrap_err());
         assert_invalid(fixture.manager().inspect(too_long.clone()).await.unwrap_err());
         assert_invalid(fixture.manager().force_release(too_long).await.unwrap_err());
     })
@@ -122,40 +112,9 @@ async fn the_limit_counts_bytes_after_encoding() {
 
 #[tokio::test]
 async fn the_namespace_does_not_count_towards_the_limit() {
-    let locks = LockManager::builder()
-        .url("memory://")
-        .namespace("n".repeat(100))
-        .connect()
-        .await
-        .unwrap();
+    let builder = LockManager::builder().url("memory://").namespace("n".repeat(100));
+    let locks = builder.connect().await.unwrap();
     assert!(locks.lock("k".repeat(1024)).try_acquire().await.unwrap().is_some());
-}
-
-#[tokio::test]
-async fn a_body_does_not_run_when_its_key_is_too_long() {
-    #[distributed_lock(key = "k:<value>", on_conflict = "fail", manager = locks)]
-    async fn fails(locks: &LockManager, value: &str, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "k:<value>", on_conflict = "retry", manager = locks)]
-    async fn retries(locks: &LockManager, value: &str, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "k:<value>", on_conflict = "skip", manager = locks)]
-    async fn skips(locks: &LockManager, value: &str, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let (locks, ran, value) = (fixture.manager(), Count::default(), "x".repeat(1023));
-        assert_invalid(fails(locks, &value, &ran).await.unwrap_err());
-        assert_invalid(retries(locks, &value, &ran).await.unwrap_err());
-        assert_invalid(skips(locks, &value, &ran).await.unwrap_err());
-        assert_eq!(ran.get(), 0);
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -168,7 +127,7 @@ async fn the_key_is_computed_once_and_before_the_first_await() {
     async fn waits(locks: &LockManager, computed: &Count) -> Result<(), LockError> {
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let holder = fixture.another_manager().lock("job").acquire().await.unwrap();
         let computed = Count::default();
         let mut call = std::pin::pin!(waits(fixture.manager(), &computed));
@@ -209,4 +168,10 @@ fn keys_and_fencing_tokens_are_plain_values_for_serde_and_sql() {
     assert_eq!((&*json, i64::from(pair.1)), (r#"["order:1",7]"#, 7));
     assert_eq!(serde_json::from_str::<(Key, Fence)>(&json).unwrap(), pair);
     assert!("".parse::<Key>().is_err() && serde_json::from_str::<Key>(r#""""#).is_err());
+}
+
+#[tokio::test]
+async fn overlong_key_fails_under_every_policy() {
+    let errors = errors_under_every_policy(&LockManager::in_memory(), &"x".repeat(1025)).await;
+    errors.into_iter().for_each(assert_invalid);
 }

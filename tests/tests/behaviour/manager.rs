@@ -4,11 +4,13 @@ use std::io::Read as _;
 use std::process::Stdio;
 use std::time::Duration;
 
+use lock_runtime::jobs::Outcome;
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
+use lock_tests::common::{held, lease_here, ms, runtime};
 use lock_tests::process::{Owned, command};
-use lock_tests::{Fixture, each_backend, eventually_blocking};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually_blocking};
 
-use crate::support::{SOON, held, key_here, lease_here, ms, runtime};
+use crate::support::key_here;
 
 /// Runs a test's body in a process of its own, because what is installed stays installed.
 ///
@@ -23,25 +25,12 @@ pub(crate) fn in_its_own_process(test: &str, body: impl AsyncFnOnce()) {
     child.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = Owned::spawn(child);
     let mut status = None;
-    eventually_blocking("the child ends", SOON * 6, || {
+    eventually_blocking("the child ends", TIMEOUT * 2, || {
         status = child.ended();
         status.is_some()
     });
-    let mut output = String::new();
-    child
-        .child()
-        .stdout
-        .take()
-        .unwrap()
-        .read_to_string(&mut output)
-        .unwrap();
-    child
-        .child()
-        .stderr
-        .take()
-        .unwrap()
-        .read_to_string(&mut output)
-        .unwrap();
+    let (stdout, stderr) = (child.child().stdout.take(), child.child().stderr.take());
+    let output = std::io::read_to_string(stdout.unwrap().chain(stderr.unwrap())).unwrap();
     assert!(status.unwrap().success() && output.contains("1 passed"), "{output}");
 }
 
@@ -159,19 +148,15 @@ async fn the_manager_of_a_function_is_anything_that_has_one() {
     async fn by_arc(shop: std::sync::Arc<LockManager>) -> Result<Fence, LockError> {
         Ok(lease_here().fence())
     }
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop {
-            locks: fixture.manager().clone(),
-        };
-        shop.by_field().await.unwrap();
-        shop.by_method().await.unwrap();
-        shop.by_reference().await.unwrap();
-        shop.by_as_ref().await.unwrap();
-        by_arc(std::sync::Arc::new(fixture.manager().clone())).await.unwrap();
-        let _held = fixture.manager().lock("job").acquire().await.unwrap();
-        assert!(shop.by_as_ref().await.unwrap_err().is_conflict());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let shop = Shop { locks: locks.clone() };
+    shop.by_field().await.unwrap();
+    shop.by_method().await.unwrap();
+    shop.by_reference().await.unwrap();
+    shop.by_as_ref().await.unwrap();
+    by_arc(std::sync::Arc::new(locks.clone())).await.unwrap();
+    let _held = locks.lock("job").acquire().await.unwrap();
+    assert!(shop.by_as_ref().await.unwrap_err().is_conflict());
 }
 
 #[test]
@@ -183,13 +168,11 @@ fn a_manager_is_cheap_to_clone_and_crosses_threads() {
 
 #[tokio::test]
 async fn a_clone_is_the_same_manager() {
-    each_backend(async |fixture: Fixture| {
-        let clone = fixture.manager().clone();
-        let _held = clone.lock("job").acquire().await.unwrap();
-        assert!(held(fixture.manager(), "job").await);
-        assert!(fixture.manager().lock("job").try_acquire().await.unwrap().is_none());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let clone = locks.clone();
+    let _held = clone.lock("job").acquire().await.unwrap();
+    assert!(held(&locks, "job").await);
+    assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -201,7 +184,7 @@ async fn every_manager_in_memory_has_locks_of_its_own() {
 
 #[tokio::test]
 async fn namespaces_keep_locks_apart() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let builder = || fixture.builder();
         let shop = builder().namespace("shop:").connect().await.unwrap();
         let same = builder().namespace("shop:").connect().await.unwrap();
@@ -220,7 +203,7 @@ async fn namespaces_keep_locks_apart() {
 
 #[tokio::test]
 async fn without_a_namespace_it_is_lock() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let none = fixture.builder().namespace("").connect().await.unwrap();
         let _held = fixture.manager().lock("job").acquire().await.unwrap();
         assert!(held(&none, "lock:job").await);
@@ -230,25 +213,77 @@ async fn without_a_namespace_it_is_lock() {
 
 #[tokio::test]
 async fn without_a_label_the_owner_is_the_host_and_the_process() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.builder().connect().await.unwrap();
-        let _held = locks.lock("job").acquire().await.unwrap();
-        let holder = locks.inspect("job").await.unwrap().unwrap();
-        let (host, process) = holder.owner().rsplit_once(':').unwrap();
-        assert!(!host.is_empty(), "{holder:?}");
-        assert_eq!(process, std::process::id().to_string());
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.builder().connect().await.unwrap();
+    let _held = locks.lock("job").acquire().await.unwrap();
+    let holder = locks.inspect("job").await.unwrap().unwrap();
+    let (host, process) = holder.owner().rsplit_once(':').unwrap();
+    assert!(!host.is_empty(), "{holder:?}");
+    assert_eq!(process, std::process::id().to_string());
 }
 
 #[tokio::test]
 async fn the_builder_refuses_defaults_that_make_no_sense() {
-    each_backend(async |fixture: Fixture| {
-        for ttl in [Duration::ZERO, ms(99), Duration::MAX] {
-            let error = fixture.builder().default_ttl(ttl).connect().await.unwrap_err();
-            assert!(matches!(error, LockError::InvalidOption { .. }), "{ttl:?}: {error:?}");
-            assert!(error.to_string().contains("ttl"), "it names the option: {error}");
-        }
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for ttl in [Duration::ZERO, ms(99), Duration::MAX] {
+        let error = fixture.builder().default_ttl(ttl).connect().await.unwrap_err();
+        assert!(matches!(error, LockError::InvalidOption { .. }), "{ttl:?}: {error:?}");
+        assert!(error.to_string().contains("ttl"), "it names the option: {error}");
+    }
+}
+
+#[distributed_lock(key = "default:<id>")]
+async fn ship(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "default:<id>", on_conflict = "queue")]
+async fn ship_later(id: u64) -> Result<Outcome<()>, LockError> {
+    Ok(Outcome::Done(()))
+}
+
+#[distributed_lock(key = "default:1", manager = locks)]
+async fn ship_with(locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_newest_guard_applies_in_whatever_order_guards_are_dropped() {
+    let (busy, free) = (LockManager::in_memory(), LockManager::in_memory());
+    let _held = busy.lock("default:1").acquire().await.unwrap();
+    let outer = busy.set_default();
+    assert!(ship(1).await.unwrap_err().is_conflict());
+    ship_with(&free).await.unwrap();
+    let middle = free.set_default();
+    tokio::spawn(ship(1)).await.unwrap().unwrap();
+    drop(busy.set_default());
+    ship(1).await.unwrap();
+    let inner = busy.set_default();
+    drop((outer, middle));
+    assert!(ship(1).await.unwrap_err().is_conflict());
+    assert!(matches!(ship_later(1).await, Ok(Outcome::Queued(_))));
+    drop(inner);
+    assert!(!ship(1).await.is_err_and(|error| error.is_conflict()));
+}
+
+#[tokio::test]
+async fn another_thread_does_not_see_the_default() {
+    let locks = LockManager::builder().url("memory://").owner("the default");
+    let _guard = locks.connect().await.unwrap().set_default();
+    let is_default = || format!("{:?}", LockManager::current()).contains("the default");
+    assert!(is_default());
+    assert!(!std::thread::spawn(is_default).join().unwrap());
+}
+
+#[tokio::test]
+async fn memory_urls_of_one_name_share_their_locks_and_others_do_not() {
+    let connect = async |url: &str| LockManager::connect(url).await.unwrap();
+    let (a, same) = (connect("memory://urls-a").await, connect("memory://urls-a").await);
+    let other = connect("memory://urls-b").await;
+    let (nameless, another) = (connect("memory://").await, connect("memory://").await);
+    let _held = a.lock("job").acquire().await.unwrap();
+    assert!(held(&same, "job").await);
+    assert!(!held(&other, "job").await);
+    let _held = nameless.lock("job").acquire().await.unwrap();
+    assert!(!held(&another, "job").await);
 }

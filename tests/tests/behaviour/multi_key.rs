@@ -1,12 +1,11 @@
-//! One call that holds several locks.
+//! Calls that hold several locks, with `lock_all` or with a `keys` list.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-use lock_runtime::{Key, LockError, LockManager, LockRequest, current};
-use lock_tests::{Fixture, each_backend, eventually, spawn};
-
-use crate::support::{SOON, held, lease_here, ms, soon};
+use lock_runtime::{Key, Lease, LockError, LockManager, LockRequest, LostReason, current, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, held, lease_here, ms, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, until_waited_for};
 
 /// A request that waits, and is woken only by a notification.
 fn both(locks: &LockManager, keys: [&str; 2]) -> LockRequest {
@@ -16,7 +15,7 @@ fn both(locks: &LockManager, keys: [&str; 2]) -> LockRequest {
 
 #[tokio::test]
 async fn all_locks_are_held_until_the_release_and_then_none() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = both(one, ["b", "a"]).acquire().await.unwrap();
         assert!(two.lock("a").try_acquire().await.unwrap().is_none());
@@ -35,7 +34,7 @@ async fn all_locks_are_held_until_the_release_and_then_none() {
 
 #[tokio::test]
 async fn while_the_call_waits_it_holds_none_of_the_locks() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for taken in ["a", "b"] {
             let free = if taken == "a" { "b" } else { "a" };
@@ -44,22 +43,11 @@ async fn while_the_call_waits_it_holds_none_of_the_locks() {
             assert!(!held(two, free).await);
             let waits = spawn(both(one, ["a", "b"]).acquire());
             let waiters = async || two.inspect(taken).await.unwrap().unwrap().waiters();
-            eventually("the call waits", SOON, async || waiters().await == 1).await;
-            drop(
-                two.lock(free)
-                    .try_acquire()
-                    .await
-                    .unwrap()
-                    .expect("the other lock is free"),
-            );
+            eventually("the call waits", BELOW_DEFAULT_WAIT, async || waiters().await == 1).await;
+            assert!(can_acquire(two, free).await);
             holder.release().await.unwrap();
-            soon("both locks", waits)
-                .await
-                .unwrap()
-                .unwrap()
-                .release()
-                .await
-                .unwrap();
+            let guard = soon("both locks", waits).await.unwrap().unwrap();
+            guard.release().await.unwrap();
         }
     })
     .await;
@@ -69,7 +57,7 @@ async fn while_the_call_waits_it_holds_none_of_the_locks() {
 async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
     const ACCOUNTS: usize = 4;
     const TRANSFERS: usize = 60;
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let balances: &[Mutex<i64>; ACCOUNTS] = Box::leak(Box::new([0; ACCOUNTS].map(Mutex::new)));
         let mut transfers = tokio::task::JoinSet::new();
         for number in 0..TRANSFERS {
@@ -78,7 +66,7 @@ async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
             let to = (from + 1 + number / ACCOUNTS % (ACCOUNTS - 1)) % ACCOUNTS;
             transfers.spawn(async move {
                 let keys = [from, to].map(|account| format!("account:{account}"));
-                let transfer = locks.lock_all(keys).wait(SOON * 4).run(async {
+                let transfer = locks.lock_all(keys).wait(TIMEOUT * 2).run(async {
                     let (source, target) = (*balances[from].lock().unwrap(), *balances[to].lock().unwrap());
                     tokio::time::sleep(ms(1)).await;
                     *balances[from].lock().unwrap() = source - 1;
@@ -87,7 +75,7 @@ async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
                 transfer.await.unwrap();
             });
         }
-        tokio::time::timeout(SOON * 4, transfers.join_all())
+        tokio::time::timeout(TIMEOUT * 2, transfers.join_all())
             .await
             .expect("no call waits for ever");
         assert_eq!(balances.iter().map(|balance| *balance.lock().unwrap()).sum::<i64>(), 0);
@@ -97,7 +85,7 @@ async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
 
 #[tokio::test]
 async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..20 {
             let holders = [
@@ -113,7 +101,7 @@ async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
             let waiters = async |key| two.inspect(key).await.unwrap().unwrap().waiters();
             let waiting = async || waiters("a").await + waiters("b").await + waiters("c").await;
             // A call can be counted for two locks until the next poll, which is 50 s away here.
-            eventually("all wait", SOON, async || waiting().await >= 4).await;
+            eventually("all wait", BELOW_DEFAULT_WAIT, async || waiting().await >= 4).await;
             drop(holders);
             for call in calls {
                 soon("both locks", call).await.unwrap();
@@ -125,35 +113,33 @@ async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
 
 #[tokio::test]
 async fn a_key_that_is_named_twice_counts_once_and_no_key_is_an_error() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let guard = both(locks, ["a", "a"]).acquire().await.unwrap();
-        assert_eq!(guard.lease().keys().len(), 1);
-        guard.release().await.unwrap();
-        let none = locks.lock_all([] as [&str; 0]).acquire().await.unwrap_err();
-        assert!(matches!(none, LockError::InvalidKey { .. }), "{none}");
-        assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
-        let once = locks
-            .lock_all([] as [&str; 0])
-            .run_once(SOON, async { Ok::<_, ()>(()) });
-        let none = once.await.unwrap_err();
-        assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
-        let invalid = both(locks, ["a", ""]).acquire().await.unwrap_err();
-        assert!(matches!(invalid, LockError::InvalidKey { .. }), "{invalid}");
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let guard = both(locks, ["a", "a"]).acquire().await.unwrap();
+    assert_eq!(guard.lease().keys().len(), 1);
+    guard.release().await.unwrap();
+    let none = locks.lock_all([] as [&str; 0]).acquire().await.unwrap_err();
+    assert!(matches!(none, LockError::InvalidKey { .. }), "{none}");
+    assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
+    let once = locks
+        .lock_all([] as [&str; 0])
+        .run_once(BELOW_DEFAULT_WAIT, async { Ok::<_, ()>(()) });
+    let none = once.await.unwrap_err();
+    assert!(none.to_string().contains("give `lock_all` at least one key"), "{none}");
+    let invalid = both(locks, ["a", ""]).acquire().await.unwrap_err();
+    assert!(matches!(invalid, LockError::InvalidKey { .. }), "{invalid}");
 }
 
 #[tokio::test]
 async fn the_lease_is_lost_when_one_of_the_locks_is_lost() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for lost in ["a", "b"] {
             let guard = both(one, ["a", "b"]).renew_every(ms(50)).acquire().await.unwrap();
             assert!(two.force_release(lost).await.unwrap());
             soon("the loss", guard.lease().lost()).await;
             drop(guard);
-            eventually("both are free", SOON, async || {
+            eventually("both are free", BELOW_DEFAULT_WAIT, async || {
                 !held(two, "a").await && !held(two, "b").await
             })
             .await;
@@ -163,20 +149,8 @@ async fn the_lease_is_lost_when_one_of_the_locks_is_lost() {
 }
 
 #[tokio::test]
-async fn all_locks_are_renewed() {
-    each_backend(async |fixture: Fixture| {
-        let (one, two) = (fixture.manager(), fixture.another_manager());
-        let guard = both(one, ["a", "b"]).ttl(ms(3_000)).acquire().await.unwrap();
-        tokio::time::sleep(ms(3_500)).await;
-        assert!(guard.lease().is_held());
-        assert!(held(two, "a").await && held(two, "b").await);
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn the_fence_is_larger_than_each_earlier_one_and_smaller_than_each_later_one() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..10 {
             let before = [
@@ -198,24 +172,22 @@ async fn the_fence_is_larger_than_each_earlier_one_and_smaller_than_each_later_o
 
 #[tokio::test]
 async fn a_nested_call_that_wants_a_further_key_is_refused_and_one_that_wants_fewer_joins() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let body = both(locks, ["a", "b"]).run(async {
-            let fence = current().unwrap().fence();
-            assert_eq!(locks.lock("b").reentrant().acquire().await.unwrap().fence(), fence);
-            let more = both(locks, ["c", "b"]).reentrant().acquire().await.unwrap_err();
-            assert!(more.is_reentered(), "{more}");
-            assert_eq!(more.key().unwrap().as_str(), "b");
-            assert!(!held(locks, "c").await);
-        });
-        soon("the body", body).await.unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let body = both(locks, ["a", "b"]).run(async {
+        let fence = current().unwrap().fence();
+        assert_eq!(locks.lock("b").reentrant().acquire().await.unwrap().fence(), fence);
+        let more = both(locks, ["c", "b"]).reentrant().acquire().await.unwrap_err();
+        assert!(more.is_reentered(), "{more}");
+        assert_eq!(more.key().unwrap().as_str(), "b");
+        assert!(!held(locks, "c").await);
+    });
+    soon("the body", body).await.unwrap();
 }
 
 #[tokio::test]
 async fn several_locks_can_be_shared() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _first = both(one, ["a", "b"]).shared().acquire().await.unwrap();
         let second = both(two, ["b", "c"]).shared().try_acquire().await.unwrap();
@@ -227,23 +199,170 @@ async fn several_locks_can_be_shared() {
 
 #[tokio::test]
 async fn a_waiter_gets_its_own_keys_whatever_characters_another_waiter_has_in_its_keys() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let lists: [&[&str]; 4] = [&["a", "b\nlock:c"], &["a", "b", "c"], &["a", "b 1 c"], &["a", "b c"]];
         let holder = two.lock("a").acquire().await.unwrap();
         let calls = lists.map(|keys| {
-            let request = one.lock_all(keys.iter().copied()).wait(SOON * 4);
+            let request = one.lock_all(keys.iter().copied()).wait(TIMEOUT * 2);
             spawn(
                 request
                     .run(async move { assert!(lease_here().keys().iter().map(Key::as_str).eq(keys.iter().copied())) }),
             )
         });
         let waiters = async || two.inspect("a").await.unwrap().unwrap().waiters();
-        eventually("all wait", SOON, async || waiters().await >= 4).await;
+        eventually("all wait", BELOW_DEFAULT_WAIT, async || waiters().await >= 4).await;
         holder.release().await.unwrap();
         for call in calls {
             call.await.unwrap().unwrap();
         }
+    })
+    .await;
+}
+
+#[distributed_lock(keys = keys, manager = locks)]
+async fn fail(locks: &LockManager, keys: &[&str]) -> Result<Option<Lease>, LockError> {
+    tokio::task::yield_now().await;
+    Ok(current())
+}
+
+#[distributed_lock(keys = keys, manager = locks, on_conflict = "retry", wait = TIMEOUT)]
+async fn retry(locks: &LockManager, keys: Vec<String>) -> Result<usize, LockError> {
+    Ok(lease_here().keys().len())
+}
+
+#[distributed_lock(keys = keys, manager = locks, on_conflict = "skip", hold_at_least = LONG)]
+async fn skip(locks: &LockManager, keys: &[&str]) -> Result<Option<()>, LockError> {
+    Ok(Some(()))
+}
+
+#[distributed_lock(keys = keys, manager = locks, reentrant)]
+async fn reenter(locks: &LockManager, keys: &[&str]) -> Result<Lease, LockError> {
+    Ok(lease_here())
+}
+
+#[distributed_lock(keys = keys, manager = locks, shared)]
+async fn read(locks: &LockManager, keys: &[&str]) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(keys = keys, manager = locks, permits = limit)]
+async fn enter(locks: &LockManager, keys: &[&str], limit: u32) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(keys = keys, manager = locks, renew = "50ms", compensate = undo(keys, reason))]
+async fn compensated(locks: &LockManager, keys: Vec<Key>, gate: &Gate) -> Result<Vec<Key>, LockError> {
+    gate.pass().await;
+    Ok(Vec::new())
+}
+
+async fn undo(keys: Vec<Key>, _: LostReason) -> Result<Vec<Key>, LockError> {
+    Ok(keys)
+}
+
+fn numbered(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("k:{number}")).collect()
+}
+
+#[tokio::test]
+async fn a_call_gets_all_keys_of_its_list_or_none() {
+    each_backend(async |fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let guard = two.lock("k:1").acquire().await.unwrap();
+        let conflict = fail(one, &["k:0", "k:1", "k:2"]).await.unwrap_err();
+        assert!(conflict.is_conflict() && conflict.key() == Some(&"k:1".into()));
+        assert_eq!(skip(one, &["k:0", "k:1"]).await.unwrap(), None);
+        assert!(!held(two, "k:0").await);
+        let mut call = std::pin::pin!(retry(one, numbered(3)));
+        poll_until(&mut call, until_waited_for(two, "k:1")).await;
+        guard.release().await.unwrap();
+        assert_eq!(call.await.unwrap(), 3);
+        assert_eq!(retry(one, numbered(1_000)).await.unwrap(), 1_000);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn without_a_key_the_body_runs_and_current_is_unchanged() {
+    #[distributed_lock(keys = key)]
+    async fn without_manager(key: Option<Key>) -> Result<u8, LockError> {
+        Ok(7)
+    }
+    assert_eq!(without_manager(None).await.unwrap(), 7);
+
+    let locks = LockManager::in_memory();
+    assert!(fail(&locks, &[]).await.unwrap().is_none());
+    assert_eq!(skip(&locks, &[]).await.unwrap(), Some(()));
+    let nested = locks.lock("outer").run(fail(&locks, &[])).await.unwrap();
+    assert_eq!(nested.unwrap().unwrap().key().as_str(), "outer");
+    let gate = Gate::default();
+    gate.open();
+    assert_eq!(compensated(&locks, Vec::new(), &gate).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn an_invalid_key_or_zero_permits_is_an_error_before_anything_is_locked() {
+    each_backend(async |fixture| {
+        let (locks, long) = (fixture.manager(), "x".repeat(1_025));
+        for keys in [["", "a", "b"], ["a", &long, "b"], ["a", "b", "distributed-lock:c"]] {
+            // With `hold_at_least`, a lock that was taken would still be held.
+            let error = skip(locks, &keys).await.unwrap_err();
+            assert!(matches!(error, LockError::InvalidKey { .. }), "{error}");
+            assert!(!held(locks, "a").await && !held(locks, "b").await);
+        }
+        let error = enter(locks, &["a"], 0).await.unwrap_err();
+        assert!(matches!(error, LockError::InvalidOption { option: "permits", .. }));
+        assert!(error.to_string().contains("at least 1"), "{error}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn each_call_has_its_own_number_of_permits() {
+    each_backend(async |fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let hold = || two.lock("a").permits(9).acquire();
+        let _guards = (hold().await.unwrap(), hold().await.unwrap());
+        for keys in [&["a"][..], &["b", "a"]] {
+            assert!(enter(one, keys, 1).await.unwrap_err().is_conflict());
+            assert!(enter(one, keys, 2).await.unwrap_err().is_conflict());
+            enter(one, keys, 3).await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn shared_reentrant_and_hold_at_least_apply_to_every_key() {
+    each_backend(async |fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let _reader = two.lock_all(["r:1", "r:2"]).shared().acquire().await.unwrap();
+        read(one, &["r:1", "r:2"]).await.unwrap();
+
+        let nested = async {
+            assert_eq!(reenter(one, &["b"]).await.unwrap().fence(), lease_here().fence());
+            assert!(reenter(one, &["b", "c"]).await.unwrap_err().is_reentered());
+            assert!(fail(one, &["b"]).await.unwrap_err().is_reentered());
+        };
+        one.lock_all(["a", "b"]).run(nested).await.unwrap();
+
+        assert_eq!(skip(one, &["h:1", "h:2"]).await.unwrap(), Some(()));
+        assert!(held(two, "h:1").await && held(two, "h:2").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_loss_of_one_key_runs_the_compensation_which_can_use_the_list() {
+    each_backend(async |fixture| {
+        let (keys, gate) = (vec![Key::from("a"), Key::from("b")], Gate::default());
+        let take_away = async {
+            gate.entered().await;
+            assert!(fixture.another_manager().force_release("b").await.unwrap());
+        };
+        let call = soon("the loss", compensated(fixture.manager(), keys.clone(), &gate));
+        assert_eq!(tokio::join!(call, take_away).0.unwrap(), keys);
     })
     .await;
 }

@@ -1,11 +1,19 @@
-//! `once`, a call that does not run again after a success.
+//! `once`: a success is cached, and later calls get the cached result instead of running.
 
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::CString;
+use std::fmt::Debug;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, ms, soon};
 use lock_tests::{Fixture, each_backend, spawn, within};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::json;
+use serde_json::value::to_raw_value;
 
-use crate::support::{BodyError, Count, End, Gate, SOON, end, held, ms, soon};
+use crate::support::{BodyError, End, end};
 
 const KEY: &str = "nightly:2026-12-22";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -16,12 +24,12 @@ async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>,
         ran.add();
         Ok(ran.get())
     };
-    soon("the job", locks.lock(KEY).wait(SOON).run_once(DAY, body)).await
+    soon("the job", locks.lock(KEY).wait(BELOW_DEFAULT_WAIT).run_once(DAY, body)).await
 }
 
 #[tokio::test]
 async fn after_a_success_every_call_gets_its_result_and_does_not_run() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let ran = Count::default();
         for locks in [fixture.manager(), fixture.another_manager(), fixture.manager()] {
             assert_eq!(job(locks, &ran).await.unwrap().unwrap(), 1);
@@ -36,7 +44,7 @@ async fn after_a_success_every_call_gets_its_result_and_does_not_run() {
 
 #[tokio::test]
 async fn an_error_a_panic_and_a_dropped_call_are_not_cached() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for how in [End::Fails, End::Panics, End::Cancelled] {
             let (locks, gate) = (fixture.manager().clone(), Gate::default());
             let inside = gate.clone();
@@ -63,7 +71,7 @@ async fn an_error_a_panic_and_a_dropped_call_are_not_cached() {
 
 #[tokio::test]
 async fn a_result_after_a_lost_lease_is_not_cached() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let body = async {
             two.force_release(KEY).await.unwrap();
@@ -80,7 +88,7 @@ async fn a_result_after_a_lost_lease_is_not_cached() {
 
 #[tokio::test]
 async fn those_who_wait_get_the_result_and_after_a_failure_the_next_one_runs_at_once() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (gate, ran) = (Gate::default(), Count::default());
         let call = |locks: &LockManager, fails: bool| {
             let (locks, gate, ran) = (locks.clone(), gate.clone(), ran.clone());
@@ -120,7 +128,7 @@ async fn those_who_wait_get_the_result_and_after_a_failure_the_next_one_runs_at_
 
 #[tokio::test]
 async fn a_call_that_does_not_wait_is_refused_while_another_runs() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _runs = one.lock(KEY).acquire().await.unwrap();
         let request = two.lock(KEY).wait(Duration::ZERO);
@@ -132,7 +140,7 @@ async fn a_call_that_does_not_wait_is_refused_while_another_runs() {
 
 #[tokio::test]
 async fn a_result_is_forgotten_after_its_time_and_by_an_operator() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         assert!(!locks.forget(KEY).await.unwrap());
         let body = async {
@@ -149,7 +157,7 @@ async fn a_result_is_forgotten_after_its_time_and_by_an_operator() {
                 locks.lock(KEY).run_once(DAY, body).await.unwrap().unwrap();
             }
         };
-        within(SOON, "the result is forgotten", again).await;
+        within(BELOW_DEFAULT_WAIT, "the result is forgotten", again).await;
         assert!(fixture.another_manager().forget(KEY).await.unwrap());
         job(locks, &ran).await.unwrap().unwrap();
         assert_eq!(ran.get(), 3);
@@ -159,7 +167,7 @@ async fn a_result_is_forgotten_after_its_time_and_by_an_operator() {
 
 #[tokio::test]
 async fn a_result_of_another_type_is_an_error_and_the_body_does_not_run() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         let text = async { Ok::<String, BodyError>("ninety rows".to_owned()) };
         locks.lock(KEY).run_once(DAY, text).await.unwrap().unwrap();
@@ -175,31 +183,355 @@ async fn a_result_of_another_type_is_an_error_and_the_body_does_not_run() {
 
 #[tokio::test]
 async fn options_that_contradict_a_cached_result_are_errors() {
-    each_backend(async |fixture: Fixture| {
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    for (option, request) in [
+        ("shared", locks.lock(KEY).shared()),
+        ("permits", locks.lock(KEY).permits(2)),
+        ("reentrant", locks.lock(KEY).reentrant()),
+        ("lock_all", locks.lock_all([KEY, "b"])),
+    ] {
+        let refused = request
+            .run_once(DAY, async { Ok::<(), BodyError>(()) })
+            .await
+            .unwrap_err();
+        assert!(refused.to_string().contains(option), "{refused}");
+    }
+    for duration in [Duration::ZERO, Duration::MAX] {
+        let refused = locks
+            .lock(KEY)
+            .run_once(duration, async { Ok::<(), BodyError>(()) })
+            .await;
+        let refused = refused.unwrap_err();
+        assert!(
+            matches!(refused, LockError::InvalidOption { option: "once", .. }),
+            "{refused}"
+        );
+    }
+}
+
+#[track_caller]
+fn assert_mismatch<T: Debug>(result: Result<T, LockError>, text: &str) {
+    let error = result.unwrap_err();
+    assert!(matches!(error, LockError::ResultMismatch { .. }), "{error:?}");
+    assert!(error.to_string().contains(text) && error.key().is_some(), "{error}");
+    assert!(!(error.is_conflict() || error.is_unavailable() || error.is_lost() || error.is_reentered()));
+}
+
+#[distributed_lock(key = "order", once = "1h", manager = locks)]
+async fn charge(locks: &LockManager) -> Result<String, LockError> {
+    Ok("charged".to_owned())
+}
+
+#[distributed_lock(key = "order", on_conflict = "skip", once = "1h", manager = locks)]
+async fn refund(locks: &LockManager) -> Result<Option<String>, LockError> {
+    panic!("the result of another function is no permission to run");
+}
+
+#[distributed_lock(key = "order", once = "1h", formerly = "behaviour::once::charge", manager = locks)]
+async fn bill(locks: &LockManager) -> Result<String, LockError> {
+    Ok("billed".to_owned())
+}
+
+#[tokio::test]
+async fn a_result_answers_only_its_function_and_one_that_formerly_had_its_name() {
+    each_backend(async |fixture| {
+        charge(fixture.manager()).await.unwrap();
+        assert_mismatch(refund(fixture.another_manager()).await, "behaviour::once::charge");
+        assert_eq!(bill(fixture.another_manager()).await.unwrap(), "charged");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn methods_of_two_types_are_two_functions_and_a_generic_one_is_one() {
+    struct Charge<'a>(&'a LockManager);
+    struct Refund<'a>(&'a LockManager);
+    impl Charge<'_> {
+        #[distributed_lock(key = "order", once = "1h", manager = self.0)]
+        async fn run<T: ToString>(&self, value: T) -> Result<String, LockError> {
+            Ok(value.to_string())
+        }
+    }
+    impl Refund<'_> {
+        #[distributed_lock(key = "order", once = "1h", manager = self.0)]
+        async fn run(&self) -> Result<String, LockError> {
+            Ok("refunded".to_owned())
+        }
+    }
+    let locks = LockManager::in_memory();
+    Charge(&locks).run(5).await.unwrap();
+    assert_eq!(Charge(&locks).run("six").await.unwrap(), "5");
+    assert_mismatch(Refund(&locks).run().await, "::Charge::run`");
+}
+
+#[tokio::test]
+async fn fingerprints_must_match_if_both_the_result_and_the_call_have_one() {
+    #[distributed_lock(key = "payment", once = "1h", fingerprint = request, manager = locks)]
+    async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
+        Ok(request)
+    }
+    each_backend(async |fixture| {
         let locks = fixture.manager();
-        for (option, request) in [
-            ("shared", locks.lock(KEY).shared()),
-            ("permits", locks.lock(KEY).permits(2)),
-            ("reentrant", locks.lock(KEY).reentrant()),
-            ("lock_all", locks.lock_all([KEY, "b"])),
-        ] {
-            let refused = request
-                .run_once(DAY, async { Ok::<(), BodyError>(()) })
-                .await
-                .unwrap_err();
-            assert!(refused.to_string().contains(option), "{refused}");
+        for _ in 0..2 {
+            assert_eq!(pay(locks, "5".to_owned()).await.unwrap(), "5");
         }
-        for duration in [Duration::ZERO, Duration::MAX] {
-            let refused = locks
-                .lock(KEY)
-                .run_once(duration, async { Ok::<(), BodyError>(()) })
-                .await;
-            let refused = refused.unwrap_err();
-            assert!(
-                matches!(refused, LockError::InvalidOption { option: "once", .. }),
-                "{refused}"
-            );
+        assert_mismatch(pay(locks, "999".to_owned()).await, "fingerprint");
+        let body = || async { Ok::<_, ()>(String::new()) };
+        assert_eq!(locks.lock("payment").run_once(DAY, body()).await.unwrap().unwrap(), "5");
+        let before_deploy = locks
+            .lock("refund")
+            .run_once(DAY, async { Ok::<_, ()>("6".to_owned()) });
+        before_deploy.await.unwrap().unwrap();
+        let after_deploy = locks.lock("refund").fingerprint("6").run_once(DAY, body());
+        assert_eq!(after_deploy.await.unwrap().unwrap(), "6");
+        let same = locks.lock("payment").fingerprint("5");
+        assert_eq!(same.clone().run_once(DAY, body()).await.unwrap().unwrap(), "5");
+        let unused = same.acquire().await.unwrap_err();
+        let is_named = matches!(unused, LockError::InvalidOption { option, .. } if option == "fingerprint");
+        assert!(is_named, "{unused}");
+    })
+    .await;
+}
+
+/// Returns what a second call gets after a first one has returned `value`.
+async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
+    locks.forget("value").await.unwrap();
+    let first = locks.lock("value").run_once(DAY, async { Ok::<_, ()>(value) });
+    assert!(first.await.unwrap().is_ok());
+    let second = locks.lock("value").run_once(DAY, async { Err::<T, _>("it ran again") });
+    second.await.map(Result::unwrap)
+}
+
+/// By `Debug`, because NaN is not equal to itself.
+async fn assert_comes_back<T: Serialize + DeserializeOwned + Debug>(locks: &LockManager, value: T) {
+    let expected = format!("{value:?}");
+    assert_eq!(format!("{:?}", cached(locks, value).await.expect(&expected)), expected);
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Id(u64);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "@type")]
+enum Event {
+    Paid {
+        id: Id,
+        note: Option<String>,
+        #[serde(flatten)]
+        rest: BTreeMap<String, serde_json::Value>,
+    },
+}
+
+/// The usual way to tell a missing field from `null`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Patch {
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    name: Option<Option<String>>,
+}
+
+fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(field).map(Some)
+}
+
+#[tokio::test]
+async fn values_come_back_equal() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        assert_comes_back(locks, Some(())).await;
+        assert_comes_back(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
+        assert_comes_back(locks, (f64::NAN, Some(f32::INFINITY), f64::NEG_INFINITY, -0.0, 0.1_f32)).await;
+        assert_comes_back(locks, HashMap::from([((1, "a\0\u{1}".to_owned()), u128::MAX)])).await;
+        assert_comes_back(locks, (u128::MAX, i128::MIN)).await;
+        assert_comes_back(locks, Some(json!(null))).await;
+        assert_comes_back(locks, json!({"$ron": "Some(1)"})).await;
+        assert_comes_back(locks, Patch { name: Some(None) }).await;
+        let rest = BTreeMap::from([("more".to_owned(), json!([null, 1.5]))]);
+        let (id, note) = (Id(7), None);
+        assert_comes_back(locks, Event::Paid { id, note, rest }).await;
+    })
+    .await;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Ids {
+    One(Id),
+    Many(Vec<u64>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Status {
+    Open,
+    Held(Id),
+    Split(u8, i8),
+    Sent { to: char },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "@type")]
+enum Change {
+    Edit {
+        #[serde(rename = "@id")]
+        id: Id,
+        status: Vec<Status>,
+        note: Option<Option<String>>,
+        seats: BTreeMap<(u8, u8), Option<()>>,
+        rows: BTreeMap<u8, f32>,
+    },
+}
+
+#[tokio::test]
+async fn what_json_would_change_comes_back_equal_inside_every_kind_of_type() {
+    let locks = &LockManager::in_memory();
+    let all = || {
+        vec![
+            Status::Open,
+            Status::Held(Id(1)),
+            Status::Split(2, -3),
+            Status::Sent { to: '"' },
+        ]
+    };
+    let change = Change::Edit {
+        id: Id(7),
+        status: all(),
+        note: Some(None),
+        seats: [((1, 2), Some(())), ((1, 3), None)].into(),
+        // The second becomes another number if its shortest text is read as an `f64` first.
+        rows: [(1, f32::NAN), (2, 7.038531e-26)].into(),
+    };
+    assert_comes_back(locks, change).await;
+    assert_comes_back(locks, (Ids::One(Id(7)), all(), f64::NAN)).await;
+    let name = Some(Some("a".into()));
+    assert_comes_back(locks, (Patch { name }, f64::NAN)).await;
+    assert_comes_back(locks, (json!({"a": [1.0, 1e300, null, {}, []]}), i128::MIN, f64::NAN)).await;
+    assert_comes_back(
+        locks,
+        (to_raw_value(&[1]).unwrap(), CString::new("a").unwrap(), f64::NAN),
+    )
+    .await;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Report {
+    #[serde(skip_deserializing)]
+    draft: Option<u8>,
+    pages: f64,
+    /// JSON's keys are texts, which serde cannot read as numbers here. It would take that for
+    /// `None`.
+    #[serde(flatten)]
+    index: Option<Index>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Index {
+    chapters: BTreeMap<u8, u8>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Reading {
+    Json(serde_json::Value),
+    Number(f64),
+}
+
+#[tokio::test]
+async fn a_value_that_would_turn_into_null_is_an_error_and_one_that_its_type_changes_is_none() {
+    // The first variant reads NaN as `null`.
+    let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
+    assert!(
+        matches!(changed, Err(LockError::UnreadableResult { .. })),
+        "{changed:?}"
+    );
+    for pages in [2.0, f64::INFINITY] {
+        let index = || {
+            Some(Index {
+                chapters: [(1, 2)].into(),
+            })
+        };
+        let report = Report {
+            draft: Some(1),
+            pages,
+            index: index(),
+        };
+        let read = cached(&LockManager::in_memory(), report).await.unwrap();
+        assert_eq!((read.draft, read.pages, read.index), (None, pages, index()));
+    }
+}
+
+#[tokio::test]
+async fn a_result_is_stored_at_the_end_of_its_body_although_a_reentered_guard_keeps_the_lock() {
+    each_backend(async |fixture| {
+        let (locks, mut kept) = (fixture.manager(), None);
+        let first = locks.lock("job").run_once(DAY, async {
+            kept = Some(locks.lock("job").reentrant().acquire().await?);
+            Ok::<_, LockError>(1)
+        });
+        first.await.unwrap().unwrap();
+        let second = fixture.another_manager().lock("job").wait(Duration::ZERO);
+        assert_eq!(second.run_once(DAY, async { Ok::<_, ()>(2) }).await.unwrap(), Ok(1));
+        assert!(locks.inspect("job").await.unwrap().is_some());
+        kept.unwrap().release().await.unwrap();
+    })
+    .await;
+}
+
+#[derive(Debug, Deserialize)]
+enum Unstorable {
+    Fails,
+    Panics,
+}
+
+impl Serialize for Unstorable {
+    fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Fails => Err(serde::ser::Error::custom("it is secret")),
+            Self::Panics => panic!("the test wants it"),
         }
+    }
+}
+
+#[tokio::test]
+async fn a_success_whose_value_cannot_be_stored_still_counts() {
+    each_backend(async |fixture| {
+        let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
+        assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
+        let source = std::error::Error::source(&error).unwrap().to_string();
+        assert!(source.contains("it is secret"), "{source}");
+
+        let call = || {
+            fixture
+                .manager()
+                .lock("panic")
+                .run_once(DAY, async { Ok::<_, ()>(Unstorable::Panics) })
+        };
+        assert!(spawn(call()).await.unwrap_err().is_panic());
+        assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_gets_a_cached_result_does_not_keep_the_lock() {
+    each_backend(async |fixture| {
+        let (one, two, ran) = (fixture.manager(), fixture.another_manager(), Count::default());
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let first = one.lock("job").run_once(DAY, async {
+            began.send(()).unwrap();
+            lock_tests::until_waited_for(one, "job").await;
+            Ok::<_, ()>(())
+        });
+        let second = async {
+            has_begun.await.unwrap();
+            let body = async {
+                ran.add();
+                Ok::<_, ()>(())
+            };
+            two.lock("job").hold_at_least(DAY).run_once(DAY, body).await
+        };
+        let (first, second) = tokio::join!(first, second);
+        assert_eq!((first.unwrap(), second.unwrap(), ran.get()), (Ok(()), Ok(()), 0));
+        assert!(!held(one, "job").await);
     })
     .await;
 }

@@ -3,32 +3,13 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lock_runtime::{LockManager, LockRequest, LostReason};
-use lock_tests::{Fixture, Topology, each_backend, eventually, spawn, until_waited_for};
-
-use crate::support::{SOON, held, ms, soon};
-
-#[tokio::test]
-async fn inspect_returns_none_for_a_free_lock() {
-    each_backend(async |fixture: Fixture| {
-        assert!(fixture.manager().inspect("job").await.unwrap().is_none());
-        fixture
-            .manager()
-            .lock("job")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
-        assert!(fixture.manager().inspect("job").await.unwrap().is_none());
-    })
-    .await;
-}
+use lock_runtime::{LockManager, LockRequest};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, can_acquire, free_soon, held, ms, soon};
+use lock_tests::{Fixture, Topology, each_backend, eventually, spawn, until_renewed, until_waited_for};
 
 #[tokio::test]
 async fn inspect_returns_the_holder_and_its_remaining_time() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let ttl = Duration::from_secs(20);
         let _guard = fixture.manager().lock("job").ttl(ttl).acquire().await.unwrap();
         for manager in [fixture.manager(), fixture.another_manager()] {
@@ -36,7 +17,7 @@ async fn inspect_returns_the_holder_and_its_remaining_time() {
             assert_eq!(holder.owner(), "one");
             assert!(!holder.token().is_empty());
             assert!(holder.remaining() <= ttl, "{holder:?}");
-            assert!(holder.remaining() + SOON > ttl, "{holder:?}");
+            assert!(holder.remaining() + BELOW_DEFAULT_WAIT > ttl, "{holder:?}");
         }
     })
     .await;
@@ -44,17 +25,13 @@ async fn inspect_returns_the_holder_and_its_remaining_time() {
 
 #[tokio::test]
 async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let inspect = async |key: &str| fixture.manager().inspect(key).await.unwrap();
         let replicas = [fixture.manager(), fixture.another_manager()].map(|manager| {
-            spawn(
-                manager
-                    .lock("leader")
-                    .name("project")
-                    .lead(|_| std::future::pending::<()>()),
-            )
+            let request = manager.lock("leader").name("project");
+            spawn(request.lead(|_| std::future::pending::<()>()))
         });
-        eventually("one leads, and the other is a standby", SOON, async || {
+        eventually("a leader and a standby", BELOW_DEFAULT_WAIT, async || {
             inspect("leader").await.is_some_and(|holder| {
                 let standbys = holder
                     .waiting()
@@ -67,11 +44,11 @@ async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
         replicas.iter().for_each(tokio::task::JoinHandle::abort);
 
         let request = fixture.manager().lock("job").name("a [b]").shared();
-        request.hold_at_least(SOON * 100).run(async {}).await.unwrap();
+        request.hold_at_least(LONG).run(async {}).await.unwrap();
         let holder = inspect("job").await.unwrap();
         assert_eq!(
             (holder.is_leader(), holder.hold_at_least(), holder.function()),
-            (false, Some(SOON * 100), "a [b]")
+            (false, Some(LONG), "a [b]")
         );
     })
     .await;
@@ -79,10 +56,10 @@ async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
 
 #[tokio::test]
 async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let until_waiting = async |calls: u64| {
-            eventually("the calls wait", SOON, async || {
+            eventually("the calls wait", BELOW_DEFAULT_WAIT, async || {
                 one.inspect("job").await.unwrap().unwrap().waiters() == calls
             })
             .await;
@@ -105,7 +82,7 @@ async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
 
 #[tokio::test]
 async fn the_holder_is_shown_correctly_if_the_first_waiter_left_just_before_the_release() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for (key, permits) in [("exclusive", None), ("semaphore", Some(1))] {
             if permits.is_some() && fixture.name() == Topology::Redlock.name() {
@@ -137,21 +114,21 @@ async fn the_holder_is_shown_correctly_if_the_first_waiter_left_just_before_the_
 
 #[tokio::test]
 async fn inspect_does_not_disturb_the_holder() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(400)).never_renew();
         let guard = lock.acquire().await.unwrap();
         while guard.lease().is_held() {
             // Were it to touch the time to live, this would never end.
             let _ = fixture.another_manager().inspect("job").await.unwrap();
         }
-        crate::support::free_soon(fixture.another_manager(), "job").await;
+        free_soon(fixture.another_manager(), "job").await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn every_hold_has_a_token_of_its_own() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let mut tokens = std::collections::HashSet::new();
         for _ in 0..20 {
             let guard = fixture.manager().lock("job").acquire().await.unwrap();
@@ -165,60 +142,34 @@ async fn every_hold_has_a_token_of_its_own() {
 
 #[tokio::test]
 async fn the_token_stays_the_same_while_the_lock_is_held() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(5000)).renew_every(ms(50));
         let guard = lock.acquire().await.unwrap();
-        let token = fixture
-            .manager()
-            .inspect("job")
-            .await
-            .unwrap()
-            .unwrap()
-            .token()
-            .to_owned();
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < ms(400) {
-            let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
-            assert_eq!(holder.token(), token);
-        }
+        let inspect = async || fixture.manager().inspect("job").await.unwrap().unwrap();
+        let before = inspect().await;
+        until_renewed(guard.lease()).await;
+        assert_eq!(inspect().await.token(), before.token());
         guard.release().await.unwrap();
     })
     .await;
 }
 
 #[tokio::test]
-async fn force_release_frees_a_held_lock_and_says_so() {
-    each_backend(async |fixture: Fixture| {
+async fn force_release_of_a_free_lock_says_that_there_was_nothing() {
+    each_backend(async |fixture| {
+        assert!(!fixture.manager().force_release("job").await.unwrap());
         let _guard = fixture.manager().lock("job").acquire().await.unwrap();
         assert!(fixture.another_manager().force_release("job").await.unwrap());
-        assert!(!held(fixture.manager(), "job").await);
-        assert!(
-            fixture
-                .another_manager()
-                .lock("job")
-                .try_acquire()
-                .await
-                .unwrap()
-                .is_some()
-        );
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn force_release_of_a_free_lock_says_that_there_was_nothing() {
-    each_backend(async |fixture: Fixture| {
+        assert!(fixture.manager().inspect("job").await.unwrap().is_none());
         assert!(!fixture.manager().force_release("job").await.unwrap());
-        let _guard = fixture.manager().lock("job").acquire().await.unwrap();
-        assert!(fixture.manager().force_release("job").await.unwrap());
-        assert!(!fixture.manager().force_release("job").await.unwrap());
+        assert!(can_acquire(fixture.another_manager(), "job").await);
     })
     .await;
 }
 
 #[tokio::test]
 async fn force_release_touches_no_other_key() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _guard = fixture.manager().lock("job:1").acquire().await.unwrap();
         assert!(!fixture.manager().force_release("job:2").await.unwrap());
         assert!(!fixture.manager().force_release("job:*").await.unwrap());
@@ -228,42 +179,23 @@ async fn force_release_touches_no_other_key() {
 }
 
 #[tokio::test]
-async fn the_holder_notices_force_release_as_a_loss() {
-    each_backend(async |fixture: Fixture| {
-        let lock = fixture.manager().lock("job").ttl(ms(6000)).renew_every(ms(200));
-        let guard = lock.acquire().await.unwrap();
-        assert!(fixture.another_manager().force_release("job").await.unwrap());
-        assert_eq!(soon("it is noticed", guard.lease().lost()).await, LostReason::Missing);
-        assert!(guard.release().await.unwrap_err().is_lost());
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_holder_without_a_label_has_an_empty_owner() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.builder().owner("").connect().await.unwrap();
-        let _guard = locks.lock("job").acquire().await.unwrap();
-        assert_eq!(fixture.manager().inspect("job").await.unwrap().unwrap().owner(), "");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn an_owner_label_may_hold_spaces_and_any_letters() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.builder().owner("api 1 (Köln)").connect().await.unwrap();
-        let _guard = locks.lock("job").acquire().await.unwrap();
-        let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
-        assert_eq!(holder.owner(), "api 1 (Köln)");
-        assert!(!holder.token().contains(' '), "{holder:?}");
+    each_backend(async |fixture| {
+        for owner in ["", "api 1 (Köln)"] {
+            let locks = fixture.builder().owner(owner).connect().await.unwrap();
+            let guard = locks.lock("job").acquire().await.unwrap();
+            let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
+            assert_eq!(holder.owner(), owner);
+            assert!(!holder.token().contains(' '), "{holder:?}");
+            guard.release().await.unwrap();
+        }
     })
     .await;
 }
 
 #[tokio::test]
 async fn inspect_and_force_release_keep_to_their_namespace() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let _guard = fixture.manager().lock("job").acquire().await.unwrap();
         assert!(elsewhere.inspect("job").await.unwrap().is_none());

@@ -6,22 +6,20 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{drift, held, lease_here};
 use lock_tests::spawn;
 use tokio::time::{Instant, advance, sleep};
 
-use crate::support::{drift, held, lease_here};
-
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
+/// How far off a moment of virtual time may be: timers have a resolution of one millisecond, and
+/// some stand behind others.
+const CLOSE: Duration = SECOND;
 
 /// A hold of an hour that nobody renews.
 async fn an_hour(locks: &LockManager) -> LockGuard {
     locks.lock("job").ttl(HOUR).never_renew().acquire().await.unwrap()
 }
-
-/// How far off a moment of virtual time may be: timers have a resolution of one millisecond, and
-/// some stand behind others.
-const CLOSE: Duration = SECOND;
 
 fn assert_at(begun: Instant, expected: Duration) {
     let elapsed = begun.elapsed();
@@ -91,13 +89,8 @@ async fn without_renew_a_lease_is_renewed_after_a_third_of_its_ttl() {
 #[tokio::test(start_paused = true)]
 async fn renew_says_how_often_in_virtual_time() {
     let locks = LockManager::in_memory();
-    let guard = locks
-        .lock("job")
-        .ttl(HOUR)
-        .renew_every(60 * SECOND)
-        .acquire()
-        .await
-        .unwrap();
+    let request = locks.lock("job").ttl(HOUR).renew_every(60 * SECOND);
+    let guard = request.acquire().await.unwrap();
     let mut lowest = guard.lease().remaining();
     for _ in 0..3600 {
         sleep(SECOND).await;
@@ -105,19 +98,6 @@ async fn renew_says_how_often_in_virtual_time() {
     }
     let whole = HOUR - drift(HOUR);
     assert!(lowest > whole - 90 * SECOND, "{lowest:?} of {whole:?} were left");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lost_body_is_dropped_in_virtual_time() {
-    #[distributed_lock(key = "job", ttl = "1h", renew = false, manager = locks)]
-    async fn long(locks: &LockManager) -> Result<(), LockError> {
-        sleep(24 * HOUR).await;
-        Ok(())
-    }
-    let begun = Instant::now();
-    let error = long(&LockManager::in_memory()).await.unwrap_err();
-    assert_eq!(error.lost_reason(), Some(LostReason::Expired));
-    assert_at(begun, HOUR - drift(HOUR));
 }
 
 #[tokio::test(start_paused = true)]

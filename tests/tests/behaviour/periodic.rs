@@ -1,20 +1,18 @@
 //! Periodic jobs with `every` and `cron`.
 
 use std::convert::Infallible;
-use std::future::pending;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lock_runtime::{LockError, LockManager, LockRequest, current};
-use lock_tests::{Fixture, each_backend, each_topology, eventually, spawn};
+use lock_runtime::{LockError, LockManager, LockRequest};
+use lock_tests::common::{Count, Gate, LONG, free_soon, held, ms, soon};
+use lock_tests::{TIMEOUT, each_backend, eventually, spawn};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Count, Gate, SOON, free_soon, held, ms, soon};
-
 const MINUTE: Duration = Duration::from_secs(60);
 /// A period whose current tick lasts from 2009 to 2049.
-const LONG: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
+const DECADES: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
 
 /// The ticks that have succeeded, in order, as multiples of the period.
 #[derive(Clone, Default)]
@@ -76,32 +74,12 @@ async fn ticks_that_pass_during_a_long_run_are_left_out() {
 }
 
 #[tokio::test]
-async fn far_from_the_server_no_tick_is_doubled_or_reordered() {
-    each_topology(ms(40), async |fixture| {
-        // A run takes five round trips, so a period has room for a second one.
-        let (period, successes) = (ms(600), Successes::default());
-        let replicas = [fixture.manager(), fixture.another_manager(), fixture.manager()];
-        let [first, _, _] = replicas.map(|locks| successes.replica(locks, period, ms(1)));
-        if fixture.name() == "redlock" {
-            let refused = soon("an error", first).await.unwrap();
-            return assert!(matches!(refused, Err(LockError::Unsupported { .. })), "{refused:?}");
-        }
-        eventually("five ticks", SOON * 4, async || successes.ticks().len() >= 5).await;
-        assert!(successes.ticks().is_sorted_by(|one, next| one < next));
-        for locks in replicas {
-            locks.shutdown(SOON).await;
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn the_current_tick_runs_at_the_start_unless_it_has_succeeded() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, successes) = (fixture.manager(), Successes::default());
         // The future is dropped as soon as its run has returned, before the success is recorded.
         let gate = Gate::default();
-        let first = locks.lock("sweep").every(LONG, |tick| {
+        let first = locks.lock("sweep").every(DECADES, |tick| {
             gate.entered_and_open();
             succeed(tick)
         });
@@ -113,52 +91,21 @@ async fn the_current_tick_runs_at_the_start_unless_it_has_succeeded() {
 
         // Another job of the same manager shows that the second replica had time to run.
         let (other, runs) = (fixture.another_manager(), Count::default());
-        let second = successes.replica(other, LONG, Duration::ZERO);
+        let second = successes.replica(other, DECADES, Duration::ZERO);
         let count = runs.clone();
         let clock = spawn(other.lock("other").every(ms(10), move |tick| {
             count.add();
             succeed(tick)
         }));
-        eventually("the other job runs", SOON, async || runs.get() >= 3).await;
+        eventually("the other job runs", TIMEOUT, async || runs.get() >= 3).await;
         assert_eq!(successes.ticks(), []);
         second.abort();
         clock.abort();
 
         assert!(locks.forget("sweep").await.unwrap());
-        let third = successes.replica(other, LONG, Duration::ZERO);
-        eventually("the tick runs again", SOON, async || successes.ticks() == [1]).await;
+        let third = successes.replica(other, DECADES, Duration::ZERO);
+        eventually("the tick runs again", TIMEOUT, async || successes.ticks() == [1]).await;
         third.abort();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_run_is_retried_after_an_error_a_panic_and_a_lost_lease() {
-    each_backend(async |fixture: Fixture| {
-        let (locks, runs, gate) = (fixture.manager().clone(), Count::default(), Gate::default());
-        let job = locks.lock("sweep").renew_every(ms(50)).every(LONG, async |_| {
-            runs.add();
-            match runs.get() {
-                1 => Err("no space left"),
-                2 => panic!("this run panics because the test wants it to"),
-                3 => {
-                    assert!(locks.force_release("sweep").await.unwrap());
-                    pending().await
-                }
-                _ => {
-                    assert!(current().unwrap().is_held());
-                    gate.entered_and_open();
-                    Ok(())
-                }
-            }
-        });
-        let (ended, ()) = tokio::join!(job, async {
-            eventually("three failures", SOON * 2, async || runs.get() >= 3).await;
-            gate.entered().await;
-            locks.shutdown(SOON).await;
-        });
-        ended.unwrap();
-        assert_eq!(runs.get(), 4);
     })
     .await;
 }
@@ -168,7 +115,7 @@ async fn the_backoff_applies_to_all_replicas_together() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     for _ in 0..20 {
         let runs = runs.clone();
-        spawn(locks.lock("sweep").every(LONG, move |_| {
+        spawn(locks.lock("sweep").every(DECADES, move |_| {
             runs.add();
             async { Err("no space left") }
         }));
@@ -185,7 +132,7 @@ async fn the_backoff_applies_to_all_replicas_together() {
 #[tokio::test(start_paused = true)]
 async fn the_backoff_counts_from_the_end_of_a_failed_run() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
-    let job = locks.lock("sweep").every(LONG, async |_| {
+    let job = locks.lock("sweep").every(DECADES, async |_| {
         runs.add();
         sleep(ms(10_000)).await;
         Err("no space left")
@@ -200,32 +147,6 @@ async fn the_backoff_counts_from_the_end_of_a_failed_run() {
         ended = job => panic!("{ended:?}"),
         () = check => {}
     }
-}
-
-#[tokio::test]
-async fn attempts_that_end_in_a_crash_back_off_and_are_limited_across_replicas() {
-    each_backend(async |fixture: Fixture| {
-        // The replica ends in the middle of its run, and tells the server nothing about it.
-        let crashes = async |locks: &LockManager| {
-            let gate = Gate::default();
-            let job = locks.lock("sweep").attempts(2).every(LONG, async |_| {
-                gate.entered_and_open();
-                pending::<Result<(), Infallible>>().await
-            });
-            tokio::select! {
-                ended = job => panic!("{ended:?}"),
-                () = gate.entered() => {}
-            }
-        };
-        let began = Instant::now();
-        crashes(fixture.manager()).await;
-        crashes(fixture.another_manager()).await;
-        assert!(began.elapsed() >= ms(990));
-        assert!(timeout(ms(2_500), crashes(fixture.manager())).await.is_err());
-        assert!(fixture.manager().forget("sweep").await.unwrap());
-        crashes(fixture.manager()).await;
-    })
-    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,7 +171,7 @@ async fn replicas_with_different_periods_do_not_reset_each_others_attempts() {
             Err("no space left")
         })
     };
-    let replicas = async { tokio::join!(replica(LONG), replica(LONG / 4)) };
+    let replicas = async { tokio::join!(replica(DECADES), replica(DECADES / 4)) };
     assert!(timeout(MINUTE, replicas).await.is_err());
     assert!((2..=4).contains(&runs.get()), "{}", runs.get());
 }
@@ -296,34 +217,25 @@ async fn runs_of_a_cron_job_that_take_longer_than_its_interval_do_not_overlap() 
             succeed(tick).await
         })
     };
-    assert!(
-        timeout(ms(230_000), async { tokio::join!(replica(), replica()) })
-            .await
-            .is_err()
-    );
+    let both = async { tokio::join!(replica(), replica()) };
+    assert!(timeout(ms(230_000), both).await.is_err());
     assert_eq!(runs.get(), 3);
 }
 
 #[tokio::test]
 async fn replicas_run_each_time_of_a_cron_job_once() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (ticks, began) = (Successes::default(), SystemTime::now());
         let replicas = [fixture.manager(), fixture.another_manager()].map(|locks| {
             let ticks = ticks.clone();
-            spawn(
-                locks
-                    .lock("report")
-                    .cron("CRON_TZ=Asia/Kathmandu * * * * * *", move |tick| {
-                        ticks
-                            .0
-                            .lock()
-                            .unwrap()
-                            .push(tick.duration_since(UNIX_EPOCH).unwrap().as_millis());
-                        succeed(tick)
-                    }),
-            )
+            let request = locks.lock("report");
+            spawn(request.cron("CRON_TZ=Asia/Kathmandu * * * * * *", move |tick| {
+                let millis = tick.duration_since(UNIX_EPOCH).unwrap().as_millis();
+                ticks.0.lock().unwrap().push(millis);
+                succeed(tick)
+            }))
         });
-        eventually("two runs", SOON, async || ticks.ticks().len() >= 2).await;
+        eventually("two runs", TIMEOUT, async || ticks.ticks().len() >= 2).await;
         replicas.iter().for_each(JoinHandle::abort);
         assert!(ticks.ticks()[0] + 5 > began.duration_since(UNIX_EPOCH).unwrap().as_millis());
         assert!(ticks.steps().iter().all(|step| *step > 0 && step % 1_000 == 0));
@@ -368,11 +280,8 @@ async fn a_replica_whose_runs_always_fail_does_not_keep_the_job() {
         // A run that takes longer than the period uses up its tick, so every other tick may be left
         // out.
         let (fewest, longest_step) = if fails_after < MINUTE { (38, 1) } else { (19, 2) };
-        assert!(
-            successes.ticks().len() >= fewest,
-            "{fails_after:?}: {:?}",
-            successes.steps()
-        );
+        let ticks = successes.ticks();
+        assert!(ticks.len() >= fewest, "{fails_after:?}: {ticks:?}");
         assert!(successes.steps().iter().all(|step| *step <= longest_step));
     }
 }
@@ -391,15 +300,15 @@ async fn a_job_is_not_starved_by_other_calls_for_its_lock() {
 
 #[tokio::test]
 async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager(), Gate::default());
-        let job = locks.lock("sweep").every(LONG, async |tick| {
+        let job = locks.lock("sweep").every(DECADES, async |tick| {
             gate.pass().await;
             succeed(tick).await
         });
         let (ended, ()) = tokio::join!(job, async {
             gate.entered().await;
-            tokio::join!(locks.shutdown(SOON * 100), async {
+            tokio::join!(locks.shutdown(LONG), async {
                 assert!(held(fixture.another_manager(), "sweep").await);
                 gate.open();
             });
@@ -408,7 +317,7 @@ async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
         assert!(fixture.another_manager().forget("sweep").await.unwrap());
         let late = locks
             .lock("sweep")
-            .every(LONG, async |_| -> Result<(), Infallible> { panic!("a run") });
+            .every(DECADES, async |_| -> Result<(), Infallible> { panic!("a run") });
         soon("a call after the shutdown", late).await.unwrap();
     })
     .await;

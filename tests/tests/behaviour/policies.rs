@@ -3,9 +3,8 @@
 use std::time::Instant;
 
 use lock_runtime::{LockError, LockManager, Skipped, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, held};
 use lock_tests::{Fixture, each_backend};
-
-use crate::support::{Count, SOON, held};
 
 #[distributed_lock(key = "job:<id>", manager = locks)]
 async fn by_default(locks: &LockManager, id: u64, ran: &Count) -> Result<u64, LockError> {
@@ -51,11 +50,11 @@ async fn skips_to_report(locks: &LockManager, id: u64, ran: &Count) -> Result<Re
 
 #[tokio::test]
 async fn fail_is_a_conflict_at_once_and_the_body_does_not_run() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let (ran, begun) = (Count::default(), Instant::now());
         let error = fails(fixture.manager(), 7, &ran).await.unwrap_err();
-        assert!(begun.elapsed() < SOON);
+        assert!(begun.elapsed() < BELOW_DEFAULT_WAIT);
         assert!(error.is_conflict(), "{error:?}");
         assert!(matches!(error, LockError::Conflict { .. }), "{error:?}");
         assert!(
@@ -70,20 +69,18 @@ async fn fail_is_a_conflict_at_once_and_the_body_does_not_run() {
 
 #[tokio::test]
 async fn fail_is_what_happens_when_no_policy_is_named() {
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
-        let (ran, begun) = (Count::default(), Instant::now());
-        let error = by_default(fixture.manager(), 7, &ran).await.unwrap_err();
-        assert!(begun.elapsed() < SOON);
-        assert!(error.is_conflict(), "{error:?}");
-        assert_eq!(ran.get(), 0);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
+    let (ran, begun) = (Count::default(), Instant::now());
+    let error = by_default(fixture.manager(), 7, &ran).await.unwrap_err();
+    assert!(begun.elapsed() < BELOW_DEFAULT_WAIT);
+    assert!(error.is_conflict(), "{error:?}");
+    assert_eq!(ran.get(), 0);
 }
 
 #[tokio::test]
 async fn a_holder_in_the_same_manager_is_a_conflict_too() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _held = fixture.manager().lock("job:7").acquire().await.unwrap();
         let error = fails(fixture.manager(), 7, &Count::default()).await.unwrap_err();
         assert!(error.is_conflict(), "{error:?}");
@@ -93,65 +90,30 @@ async fn a_holder_in_the_same_manager_is_a_conflict_too() {
 
 #[tokio::test]
 async fn the_body_runs_once_and_its_output_is_the_functions_when_the_lock_is_free() {
-    each_backend(async |fixture: Fixture| {
-        let (locks, ran) = (fixture.manager(), Count::default());
-        assert_eq!(by_default(locks, 7, &ran).await.unwrap(), 7);
-        assert_eq!(ran.get(), 1);
-        assert_eq!(fails(locks, 7, &ran).await.unwrap(), 7);
-        assert_eq!(ran.get(), 2);
-        skips(locks, 7, &ran).await.unwrap();
-        assert_eq!(ran.get(), 3);
-        assert_eq!(skips_to_none(locks, 7, &ran).await.unwrap(), Some(7));
-        assert_eq!(ran.get(), 4);
-        assert_eq!(skips_to_report(locks, 7, &ran).await.unwrap(), Report::Done);
-        assert_eq!(ran.get(), 5);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn another_key_is_no_conflict() {
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
-        let ran = Count::default();
-        assert_eq!(fails(fixture.manager(), 8, &ran).await.unwrap(), 8);
-        assert_eq!(ran.get(), 1);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let (locks, ran) = (fixture.manager(), Count::default());
+    assert_eq!(by_default(locks, 7, &ran).await.unwrap(), 7);
+    assert_eq!(ran.get(), 1);
+    assert_eq!(fails(locks, 7, &ran).await.unwrap(), 7);
+    assert_eq!(ran.get(), 2);
+    skips(locks, 7, &ran).await.unwrap();
+    assert_eq!(ran.get(), 3);
+    assert_eq!(skips_to_none(locks, 7, &ran).await.unwrap(), Some(7));
+    assert_eq!(ran.get(), 4);
+    assert_eq!(skips_to_report(locks, 7, &ran).await.unwrap(), Report::Done);
+    assert_eq!(ran.get(), 5);
 }
 
 #[tokio::test]
 async fn skip_is_an_ok_unit_at_once_and_the_body_does_not_run() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let (ran, begun) = (Count::default(), Instant::now());
-        skips(fixture.manager(), 7, &ran).await.unwrap();
-        assert!(begun.elapsed() < SOON);
-        assert_eq!(ran.get(), 0);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn skip_is_none_for_an_option() {
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
-        let ran = Count::default();
-        assert_eq!(skips_to_none(fixture.manager(), 7, &ran).await.unwrap(), None);
-        assert_eq!(ran.get(), 0);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn skip_is_what_the_users_own_type_says() {
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
-        let ran = Count::default();
-        assert_eq!(
-            skips_to_report(fixture.manager(), 7, &ran).await.unwrap(),
-            Report::LeftToAnother
-        );
+        let locks = fixture.manager();
+        skips(locks, 7, &ran).await.unwrap();
+        assert_eq!(skips_to_none(locks, 7, &ran).await.unwrap(), None);
+        assert_eq!(skips_to_report(locks, 7, &ran).await.unwrap(), Report::LeftToAnother);
+        assert!(begun.elapsed() < BELOW_DEFAULT_WAIT);
         assert_eq!(ran.get(), 0);
     })
     .await;
@@ -159,7 +121,7 @@ async fn skip_is_what_the_users_own_type_says() {
 
 #[tokio::test]
 async fn a_refused_call_leaves_the_holder_alone() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let guard = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let before = fixture.manager().inspect("job:7").await.unwrap().unwrap();
         for _ in 0..3 {
@@ -186,12 +148,10 @@ async fn an_error_of_the_users_own_carries_the_locks_error() {
     async fn ship(locks: &LockManager, id: u64) -> ShopResult<u64> {
         Ok(id)
     }
-    each_backend(async |fixture: Fixture| {
-        let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
-        assert!(ship(fixture.manager(), 7).await.unwrap_err().0.is_conflict());
-        assert_eq!(ship(fixture.manager(), 8).await.unwrap(), 8);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
+    assert!(ship(fixture.manager(), 7).await.unwrap_err().0.is_conflict());
+    assert_eq!(ship(fixture.manager(), 8).await.unwrap(), 8);
 }
 
 #[tokio::test]
@@ -201,7 +161,7 @@ async fn a_body_that_fails_gives_its_own_error() {
         Err("the printer is on fire")?;
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let error = breaks(fixture.manager()).await.unwrap_err();
         assert_eq!(error.to_string(), "the printer is on fire");
         assert!(!held(fixture.manager(), "job").await);

@@ -7,9 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, can_acquire, lease_here, ms};
 use lock_tests::{Fixture, RedisServer, eventually, eventually_blocking};
 
-use crate::support::{Count, SOON, lease_here, ms};
+/// More helper keys than this are not "bounded, however many different locks there are".
+const HELPERS: usize = 4;
 
 /// What a server does for others than this harness, as MONITOR shows it.
 pub(crate) struct Commands<'a> {
@@ -30,7 +32,9 @@ impl<'a> Commands<'a> {
                 seen.lock().unwrap().push(line);
             }
         });
-        eventually_blocking("MONITOR is on", SOON, || !lines.lock().unwrap().is_empty());
+        eventually_blocking("MONITOR is on", BELOW_DEFAULT_WAIT, || {
+            !lines.lock().unwrap().is_empty()
+        });
         Commands { server, lines }
     }
 
@@ -51,7 +55,7 @@ impl<'a> Commands<'a> {
         let mark = format!("mark-{}.", MARKS.fetch_add(1, Ordering::Relaxed));
         self.server.cli(&["ECHO", &mark]);
         let marked = || self.lines.lock().unwrap().iter().position(|line| line.contains(&mark));
-        eventually_blocking("the mark is seen", SOON, || marked().is_some());
+        eventually_blocking("the mark is seen", BELOW_DEFAULT_WAIT, || marked().is_some());
         let end = marked().unwrap();
         let lines: Vec<_> = self.lines.lock().unwrap().drain(..=end).collect();
         lines
@@ -84,12 +88,7 @@ fn assert_uuid_v4(token: &str) {
     let groups: Vec<_> = token.split('-').collect();
     let lengths: Vec<_> = groups.iter().map(|group| group.len()).collect();
     assert_eq!(lengths, [8, 4, 4, 4, 12], "{token}");
-    assert!(
-        token
-            .chars()
-            .all(|c| c == '-' || c.is_ascii_digit() || ('a'..='f').contains(&c)),
-        "{token}"
-    );
+    assert!(token.chars().all(|c| "-0123456789abcdef".contains(c)), "{token}");
     assert!(groups[2].starts_with('4'), "the version of {token}");
     assert!(groups[3].starts_with(['8', '9', 'a', 'b']), "the variant of {token}");
 }
@@ -138,7 +137,7 @@ async fn the_value_does_not_change_while_the_lock_is_held() {
     async fn job(locks: &LockManager, server: &RedisServer, levels: u8) -> Result<String, LockError> {
         let value = server.get("lock:job").unwrap();
         let (lease, mut before) = (lease_here(), Duration::MAX);
-        eventually("a renewal", SOON, async || {
+        eventually("a renewal", BELOW_DEFAULT_WAIT, async || {
             let renewed = lease.remaining() > before;
             before = lease.remaining();
             renewed
@@ -164,24 +163,18 @@ async fn the_key_has_its_ttl_from_the_first_moment() {
         Duration::from_secs(30),
         Duration::from_secs(100 * 365 * 86_400),
     ] {
-        let guard = fixture
-            .manager()
-            .lock("job")
-            .ttl(ttl)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
+        let request = fixture.manager().lock("job").ttl(ttl).never_renew();
+        let guard = request.acquire().await.unwrap();
         let left = server.ttl("lock:job");
-        if ttl > SOON {
+        if ttl > BELOW_DEFAULT_WAIT {
             let left = left.unwrap();
-            assert!(left <= ttl && left + SOON > ttl, "{left:?} of {ttl:?}");
+            assert!(left <= ttl && left + BELOW_DEFAULT_WAIT > ttl, "{left:?} of {ttl:?}");
         } else {
             assert!(left.is_none_or(|left| left <= ttl), "{left:?} of {ttl:?}");
         }
         assert_ne!(server.cli(&["PTTL", "lock:job"]), "-1", "the key has no ttl");
         drop(guard);
-        eventually("it is free", SOON, async || !server.exists("lock:job")).await;
+        eventually("it is free", BELOW_DEFAULT_WAIT, async || !server.exists("lock:job")).await;
     }
 }
 
@@ -231,25 +224,12 @@ async fn an_annotated_call_is_four_commands() {
 async fn a_refusal_is_three_commands() {
     let fixture = Fixture::redis().await;
     let commands = Commands::watch(fixture.server().unwrap());
-    let _held = fixture
-        .another_manager()
-        .lock("job")
-        .ttl(Duration::from_secs(60))
-        .acquire()
-        .await
-        .unwrap();
-    fixture
-        .manager()
-        .lock("warm")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let request = fixture.another_manager().lock("job").ttl(Duration::from_secs(60));
+    let _held = request.acquire().await.unwrap();
+    fixture.manager().lock("warm").run(async {}).await.unwrap();
     commands.forget();
     for _ in 0..5 {
-        assert!(fixture.manager().lock("job").try_acquire().await.unwrap().is_none());
+        assert!(!can_acquire(fixture.manager(), "job").await);
     }
     let count = if fixture.server().unwrap().needs_scripts() {
         1
@@ -271,7 +251,7 @@ async fn a_renewal_is_one_command_that_compares_and_sets_the_ttl() {
     let _guard = lock.acquire().await.unwrap();
     let renewals = async |times: usize| {
         let mut sent = Vec::new();
-        eventually("renewals", SOON, async || {
+        eventually("renewals", BELOW_DEFAULT_WAIT, async || {
             sent.extend(commands.take());
             sent.iter().filter(|sent| sent.name == "pexpire").count() >= times
         })
@@ -312,28 +292,6 @@ async fn with_an_empty_namespace_a_plain_client_excludes_us_and_is_excluded_by_u
 }
 
 #[tokio::test]
-async fn renewal_and_release_work_when_the_server_is_out_of_memory() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    let lock = fixture.manager().lock("job").ttl(ms(6000)).renew_every(ms(200));
-    let guard = lock.acquire().await.unwrap();
-    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    let refused = fixture.manager().lock("another job").try_acquire().await.unwrap_err();
-    assert!(refused.is_unavailable() && !refused.is_conflict(), "{refused:?}");
-
-    let (mut renewals, mut before) = (0, guard.lease().remaining());
-    eventually("three renewals", SOON, async || {
-        let now = guard.lease().remaining();
-        renewals += u32::from(now > before);
-        before = now;
-        renewals >= 3
-    })
-    .await;
-    guard.release().await.unwrap();
-    assert!(!server.exists("lock:job"));
-}
-
-#[tokio::test]
 async fn all_helper_keys_are_ours_by_name_and_locks_leave_no_others() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
@@ -366,38 +324,27 @@ async fn a_lock_cannot_have_the_name_of_a_helper_key() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_is_an_error_of_its_own_and_is_left_alone() {
-    #[distributed_lock(key = "job", manager = locks)]
-    async fn fails(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
-    async fn retries(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "job", on_conflict = "skip", manager = locks)]
-    async fn skips(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
+async fn a_thousand_held_locks_have_a_handful_of_keys_beside_theirs() {
     let fixture = Fixture::redis().await;
-    let (server, locks, ran) = (fixture.server().unwrap(), fixture.manager(), Count::default());
-    server.cli(&["RPUSH", "lock:job", "a", "b"]);
-    let errors = [
-        fails(locks, &ran).await.unwrap_err(),
-        retries(locks, &ran).await.unwrap_err(),
-        skips(locks, &ran).await.unwrap_err(),
-        locks.lock("job").try_acquire().await.unwrap_err(),
-        locks.inspect("job").await.unwrap_err(),
-        locks.force_release("job").await.unwrap_err(),
-    ];
-    for error in errors {
-        assert!(matches!(error, LockError::WrongType { .. }), "{error:?}");
-        assert!(!error.is_conflict() && !error.is_unavailable(), "{error:?}");
-        assert_eq!(error.key().unwrap().as_str(), "job");
+    let (server, manager) = (fixture.server().unwrap(), fixture.manager());
+    let mut guards = Vec::new();
+    for number in 0..1000 {
+        guards.push(manager.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
     }
-    assert_eq!(server.cli(&["LRANGE", "lock:job", "0", "-1"]), "a\nb");
-    assert_eq!(ran.get(), 0);
+    let size: usize = server.cli(&["DBSIZE"]).parse().unwrap();
+    assert!((1000..=1000 + HELPERS).contains(&size), "{size} keys");
+}
+
+#[tokio::test]
+async fn the_number_of_helper_keys_does_not_grow_with_the_number_of_locks() {
+    let fixture = Fixture::redis().await;
+    let (locks, server) = (fixture.manager(), fixture.server().unwrap());
+    locks.lock("first").acquire().await.unwrap().release().await.unwrap();
+    let after_one = server.keys();
+    assert!(after_one.len() <= 2, "{after_one:?}");
+    for number in 0..300 {
+        let guard = locks.lock(format!("order:{number}")).acquire().await.unwrap();
+        guard.release().await.unwrap();
+    }
+    assert_eq!(server.keys(), after_one);
 }

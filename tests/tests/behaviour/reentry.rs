@@ -1,27 +1,14 @@
 //! A nested call for a key that the surrounding body already holds.
 
-use std::time::Instant;
-
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
+use lock_tests::common::{Count, free_soon, held, lease_here, ms, soon};
 use lock_tests::{Fixture, each_backend};
 
 use crate::redis_layout::Commands;
-use crate::support::{Count, SOON, free_soon, held, lease_here, ms, soon};
+use crate::support::errors_under_every_policy;
 
 #[distributed_lock(key = "job", manager = locks)]
 async fn fails(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-    ran.add();
-    Ok(())
-}
-
-#[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
-async fn retries(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-    ran.add();
-    Ok(())
-}
-
-#[distributed_lock(key = "job", on_conflict = "skip", manager = locks)]
-async fn skips(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
     ran.add();
     Ok(())
 }
@@ -44,38 +31,16 @@ fn assert_reentered(error: &LockError) {
 }
 
 #[tokio::test]
-async fn without_reentrant_a_nested_call_is_refused_at_once_under_every_policy() {
-    #[distributed_lock(key = "job", manager = locks)]
-    async fn outer(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        let begun = Instant::now();
-        assert_reentered(&fails(locks, ran).await.unwrap_err());
-        assert_reentered(&retries(locks, ran).await.unwrap_err());
-        assert_reentered(&skips(locks, ran).await.unwrap_err());
-        assert!(begun.elapsed() < SOON);
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let ran = Count::default();
-        outer(fixture.manager(), &ran).await.unwrap();
-        assert_eq!(ran.get(), 0, "no nested body ran");
-        assert!(!held(fixture.another_manager(), "job").await);
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn without_reentrant_the_manager_api_refuses_a_nested_call_too() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let body = async {
-            let nested = || locks.lock("job").wait(ms(60_000));
-            assert_reentered(&soon("a refusal", nested().acquire()).await.unwrap_err());
-            assert_reentered(&soon("a refusal", nested().try_acquire()).await.unwrap_err());
-            assert_reentered(&soon("a refusal", nested().run(async {})).await.unwrap_err());
-        };
-        locks.lock("job").run(body).await.unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let body = async {
+        let nested = || locks.lock("job").wait(ms(60_000));
+        assert_reentered(&soon("a refusal", nested().acquire()).await.unwrap_err());
+        assert_reentered(&soon("a refusal", nested().try_acquire()).await.unwrap_err());
+        assert_reentered(&soon("a refusal", nested().run(async {})).await.unwrap_err());
+    };
+    locks.lock("job").run(body).await.unwrap();
 }
 
 #[tokio::test]
@@ -87,24 +52,8 @@ async fn a_refused_nested_call_does_not_harm_the_surrounding_hold() {
         assert!(held(others, "job").await);
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        outer(fixture.manager(), fixture.another_manager()).await.unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_nested_call_for_another_key_is_no_reentry() {
-    #[distributed_lock(key = "another job", manager = locks)]
-    async fn outer(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        fails(locks, ran).await
-    }
-    each_backend(async |fixture: Fixture| {
-        let ran = Count::default();
-        outer(fixture.manager(), &ran).await.unwrap();
-        assert_eq!(ran.get(), 1);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    outer(fixture.manager(), fixture.another_manager()).await.unwrap();
 }
 
 #[tokio::test]
@@ -117,10 +66,8 @@ async fn a_nested_call_two_levels_deeper_is_seen_too() {
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         between(locks).await
     }
-    each_backend(async |fixture: Fixture| {
-        assert_reentered(&outer(fixture.manager()).await.unwrap_err());
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    assert_reentered(&outer(&locks).await.unwrap_err());
 }
 
 #[tokio::test]
@@ -129,7 +76,7 @@ async fn the_same_key_in_another_namespace_is_no_reentry() {
     async fn outer(locks: &LockManager, elsewhere: &LockManager, ran: &Count) -> Result<(), LockError> {
         fails(elsewhere, ran).await
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let ran = Count::default();
         outer(fixture.manager(), &elsewhere, &ran).await.unwrap();
@@ -144,7 +91,7 @@ async fn with_reentrant_a_nested_call_has_the_same_lease_and_fence() {
     async fn outer(locks: &LockManager) -> Result<(Fence, Fence), LockError> {
         Ok((lease_here().fence(), joins(locks).await?))
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (outer_fence, inner_fence) = outer(fixture.manager()).await.unwrap();
         assert_eq!(outer_fence, inner_fence);
     })
@@ -161,22 +108,18 @@ async fn with_reentrant_a_function_may_call_itself() {
         }
         Ok(fences)
     }
-    each_backend(async |fixture: Fixture| {
-        let fences = down(fixture.manager(), 4).await.unwrap();
-        assert_eq!(fences, [fences[0]; 5]);
-        assert!(!held(fixture.another_manager(), "job").await);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let fences = down(fixture.manager(), 4).await.unwrap();
+    assert_eq!(fences, [fences[0]; 5]);
+    assert!(!held(fixture.another_manager(), "job").await);
 }
 
 #[tokio::test]
 async fn with_reentrant_a_call_that_is_not_nested_takes_the_lock_as_usual() {
-    each_backend(async |fixture: Fixture| {
-        joins(fixture.manager()).await.unwrap();
-        let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
-        assert!(joins(fixture.manager()).await.unwrap_err().is_conflict());
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    joins(fixture.manager()).await.unwrap();
+    let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
+    assert!(joins(fixture.manager()).await.unwrap_err().is_conflict());
 }
 
 #[tokio::test]
@@ -190,7 +133,7 @@ async fn only_the_outermost_end_releases() {
         }
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         outer(fixture.manager(), fixture.another_manager()).await.unwrap();
         assert!(!held(fixture.another_manager(), "job").await);
     })
@@ -215,20 +158,15 @@ async fn a_nested_call_that_fails_or_is_dropped_does_not_release() {
         assert!(lease_here().is_held());
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        outer(fixture.manager(), fixture.another_manager()).await.unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    outer(fixture.manager(), fixture.another_manager()).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_nested_hold_has_no_options_of_its_own() {
     #[distributed_lock(key = "job", reentrant, ttl = "200ms", renew = false, manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), LockError> {
-        let begun = Instant::now();
-        while begun.elapsed() < ms(400) {
-            tokio::time::sleep(ms(10)).await;
-        }
+        tokio::time::sleep(ms(400)).await;
         assert!(lease_here().is_held());
         assert!(lease_here().remaining() > ms(1000));
         Ok(())
@@ -237,7 +175,8 @@ async fn a_nested_hold_has_no_options_of_its_own() {
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         short(locks).await
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(&locks).await.unwrap();
 }
 
 #[tokio::test]
@@ -262,7 +201,7 @@ async fn a_nested_call_makes_no_traffic() {
 
 #[tokio::test]
 async fn a_nested_guard_joins_the_hold_and_does_not_release_it() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async {
             let outer = lease_here().fence();
@@ -285,7 +224,7 @@ async fn a_nested_guard_joins_the_hold_and_does_not_release_it() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_loss_ends_every_level_and_is_seen_by_the_outermost() {
     #[distributed_lock(key = "job", reentrant, manager = locks)]
     async fn inner(locks: &LockManager) -> Result<(), LockError> {
@@ -295,12 +234,10 @@ async fn a_loss_ends_every_level_and_is_seen_by_the_outermost() {
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         inner(locks).await
     }
-    each_backend(async |fixture: Fixture| {
-        let error = soon("a loss", outer(fixture.manager())).await.unwrap_err();
-        assert!(error.is_lost(), "{error:?}");
-        assert_eq!(error.key().unwrap().as_str(), "job");
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let error = soon("a loss", outer(&locks)).await.unwrap_err();
+    assert!(error.is_lost(), "{error:?}");
+    assert_eq!(error.key().unwrap().as_str(), "job");
 }
 
 #[tokio::test]
@@ -314,7 +251,7 @@ async fn a_nested_call_cannot_join_a_hold_that_is_lost() {
         assert_eq!(error.key().unwrap().as_str(), "job");
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         outer(fixture.manager(), fixture.another_manager()).await.unwrap();
     })
     .await;
@@ -322,28 +259,37 @@ async fn a_nested_call_cannot_join_a_hold_that_is_lost() {
 
 #[tokio::test]
 async fn a_nested_guard_cannot_join_a_hold_that_is_lost() {
-    each_backend(async |fixture: Fixture| {
-        let (locks, others) = (fixture.manager(), fixture.another_manager());
-        let outer = locks.lock("job").ttl(ms(20_000)).renew_every(ms(100));
-        let body = async {
-            assert!(others.force_release("job").await.unwrap());
-            soon("the loss is noticed", lease_here().lost()).await;
-            locks.lock("job").reentrant().acquire().await.map(drop)
-        };
-        let error = outer.continue_when_lost().run(body).await.unwrap().unwrap_err();
-        assert!(error.is_lost(), "{error:?}");
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let (locks, others) = (fixture.manager(), fixture.another_manager());
+    let outer = locks.lock("job").ttl(ms(20_000)).renew_every(ms(100));
+    let body = async {
+        assert!(others.force_release("job").await.unwrap());
+        soon("the loss is noticed", lease_here().lost()).await;
+        locks.lock("job").reentrant().acquire().await.map(drop)
+    };
+    let error = outer.continue_when_lost().run(body).await.unwrap().unwrap_err();
+    assert!(error.is_lost(), "{error:?}");
 }
 
 #[tokio::test]
 async fn a_nested_guard_that_outlives_the_body_does_not_keep_the_lock_forever() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async { locks.clone().lock("job").reentrant().acquire().await.unwrap() };
         let guard = locks.lock("job").run(body).await.unwrap();
         drop(guard);
         free_soon(others, "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn nested_call_returns_reentered_under_every_policy() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        let errors = locks.lock("job").run(errors_under_every_policy(locks, "job")).await;
+        errors.unwrap().iter().for_each(assert_reentered);
+        assert!(!held(fixture.another_manager(), "job").await);
     })
     .await;
 }

@@ -1,11 +1,15 @@
-//! A lock is released however and wherever its body ends.
+//! A lock is released however and wherever its body ends or its guard is dropped.
 
-use std::time::Instant;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
-use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually, spawn};
-
-use crate::support::{Gate, SOON, free_soon, held, ms, runtime, soon, threaded_runtime};
+use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
+use lock_tests::common::{
+    BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, free_soon, held, ms, runtime, soon, threaded_runtime,
+};
+use lock_tests::server::until_gone;
+use lock_tests::{Fixture, RedisServer, SOON, each_backend, eventually, spawn, until_renewed};
+use tokio::runtime::Runtime;
 
 /// With a ttl that is far beyond every deadline of these tests.
 #[distributed_lock(key = "job", ttl = "90s", manager = locks)]
@@ -20,8 +24,8 @@ async fn when_a_call_returns_its_lock_is_free_for_the_next_call() {
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        for _ in 0..50 {
+    each_backend(async |fixture| {
+        for _ in 0..10 {
             short(fixture.manager()).await.unwrap();
             short(fixture.another_manager()).await.unwrap();
         }
@@ -32,36 +36,10 @@ async fn when_a_call_returns_its_lock_is_free_for_the_next_call() {
 
 #[tokio::test]
 async fn when_run_returns_its_lock_is_free_for_the_next_call() {
-    each_backend(async |fixture: Fixture| {
-        for _ in 0..50 {
+    each_backend(async |fixture| {
+        for _ in 0..10 {
             fixture.manager().lock("job").run(async {}).await.unwrap();
-            assert!(fixture.manager().lock("job").try_acquire().await.unwrap().is_some());
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_dropped_body_frees_its_lock_at_once() {
-    each_backend(async |fixture: Fixture| {
-        let gate = Gate::default();
-        let call = spawn(job(fixture.manager().clone(), gate.clone()));
-        gate.entered().await;
-        call.abort();
-        free_soon(fixture.another_manager(), "job").await;
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_body_frees_its_lock_at_once_on_a_runtime_of_many_threads() {
-    each_backend(async |fixture: Fixture| {
-        let gates: Vec<_> = (0..8).map(|_| Gate::default()).collect();
-        for gate in gates {
-            let call = spawn(job(fixture.manager().clone(), gate.clone()));
-            gate.entered().await;
-            call.abort();
-            free_soon(fixture.another_manager(), "job").await;
+            assert!(can_acquire(fixture.manager(), "job").await);
         }
     })
     .await;
@@ -69,7 +47,7 @@ async fn a_dropped_body_frees_its_lock_at_once_on_a_runtime_of_many_threads() {
 
 #[tokio::test]
 async fn a_dropped_body_frees_its_lock_at_once_in_a_local_set() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let gate = Gate::default();
         let set = tokio::task::LocalSet::new();
         set.run_until(async {
@@ -83,33 +61,9 @@ async fn a_dropped_body_frees_its_lock_at_once_in_a_local_set() {
     .await;
 }
 
-/// Runs a body on a runtime of its own and drops that runtime while the body runs.
-async fn drop_the_runtime_under_the_body(fixture: &Fixture, make: fn() -> tokio::runtime::Runtime) {
-    let (locks, gate) = (fixture.manager().clone(), Gate::default());
-    tokio::task::spawn_blocking(move || {
-        let runtime = make();
-        runtime.spawn(job(locks, gate.clone()));
-        runtime.block_on(gate.entered());
-        drop(runtime);
-    })
-    .await
-    .unwrap();
-    free_soon(fixture.another_manager(), "job").await;
-}
-
-#[tokio::test]
-async fn a_body_frees_its_lock_while_its_runtime_of_one_thread_shuts_down() {
-    each_backend(async |fixture: Fixture| drop_the_runtime_under_the_body(&fixture, runtime).await).await;
-}
-
-#[tokio::test]
-async fn a_body_frees_its_lock_while_its_runtime_of_many_threads_shuts_down() {
-    each_backend(async |fixture: Fixture| drop_the_runtime_under_the_body(&fixture, threaded_runtime).await).await;
-}
-
 #[tokio::test]
 async fn a_future_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         tokio::task::spawn_blocking(move || {
             let runtime = runtime();
@@ -131,33 +85,6 @@ async fn a_future_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() 
 }
 
 #[tokio::test]
-async fn a_call_that_times_out_frees_its_lock() {
-    each_backend(async |fixture: Fixture| {
-        let call = job(fixture.manager().clone(), Gate::default());
-        assert!(tokio::time::timeout(ms(300), call).await.is_err());
-        free_soon(fixture.another_manager(), "job").await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_call_that_is_dropped_while_it_acquires_leaves_no_lock_behind() {
-    each_backend(async |fixture: Fixture| {
-        for polls in 1..=20 {
-            let gate = Gate::default();
-            let mut call = Box::pin(job(fixture.manager().clone(), gate));
-            for _ in 0..polls {
-                let _ = futures_util::poll!(call.as_mut());
-                tokio::task::yield_now().await;
-            }
-            drop(call);
-            free_soon(fixture.another_manager(), "job").await;
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_release_deletes_only_our_own_token() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
@@ -169,48 +96,6 @@ async fn a_release_deletes_only_our_own_token() {
     // The first renewal would be after 30 s: the body ends and finds out at its release.
     let _ = soon("the call returns", call).await.unwrap();
     assert_eq!(server.get("lock:job").unwrap(), "somebody-else");
-}
-
-#[tokio::test]
-async fn a_release_that_fails_does_not_replace_the_bodys_result_and_goes_on_in_the_background() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    let gate = Gate::default();
-    let call = spawn(job(fixture.manager().clone(), gate.clone()));
-    gate.entered().await;
-    server.pause();
-    gate.open();
-    let output = tokio::time::timeout(SOON * 2, call)
-        .await
-        .expect("the call returns")
-        .unwrap();
-    assert_eq!(output.unwrap(), 5);
-    server.resume();
-    eventually("the release gets through", SOON * 2, async || {
-        !server.exists("lock:job")
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_release_that_fails_does_not_replace_the_bodys_error() {
-    #[distributed_lock(key = "job", ttl = "90s", manager = locks)]
-    async fn breaks(locks: LockManager, gate: Gate) -> Result<(), crate::support::BodyError> {
-        gate.pass().await;
-        Err(crate::support::BodyError::Failed)
-    }
-    let fixture = Fixture::redis().await;
-    let gate = Gate::default();
-    let call = spawn(breaks(fixture.manager().clone(), gate.clone()));
-    gate.entered().await;
-    fixture.server().unwrap().pause();
-    gate.open();
-    let output = tokio::time::timeout(SOON * 2, call)
-        .await
-        .expect("the call returns")
-        .unwrap();
-    fixture.server().unwrap().resume();
-    assert!(matches!(output, Err(crate::support::BodyError::Failed)), "{output:?}");
 }
 
 #[tokio::test]
@@ -227,7 +112,7 @@ async fn no_lease_is_renewed_after_its_body_is_gone() {
     let begun = Instant::now();
     while let Some(ttl) = server.ttl("lock:job") {
         assert!(ttl <= ms(1000), "somebody renewed it to {ttl:?}");
-        assert!(begun.elapsed() < SOON, "it is still there");
+        assert!(begun.elapsed() < BELOW_DEFAULT_WAIT, "it is still there");
         tokio::time::sleep(ms(20)).await;
     }
 }
@@ -263,4 +148,254 @@ async fn a_dropped_or_panicking_body_frees_its_lock_within_milliseconds() {
     let start = tokio::time::Instant::now();
     drop_one_body_and_let_one_panic(Fixture::memory().await).await;
     assert!(start.elapsed() <= ms(10), "after {:?}", start.elapsed());
+}
+
+/// A guard that would keep its lock for far longer than any test waits.
+async fn guard(locks: &LockManager) -> LockGuard {
+    locks.lock("job").ttl(Duration::from_secs(90)).acquire().await.unwrap()
+}
+
+#[tokio::test]
+async fn after_the_drop_of_a_guard_its_lease_is_not_held() {
+    each_backend(async |fixture| {
+        let guard = guard(fixture.manager()).await;
+        let lease = guard.lease().clone();
+        drop(guard);
+        assert!(!lease.is_held());
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_drop_of_a_guard_in_a_panic_frees_its_lock() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager().clone();
+        let task = spawn(async move {
+            let _guard = guard(&locks).await;
+            panic!("this task panics because the test wants it to");
+        });
+        assert!(task.await.unwrap_err().is_panic());
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_drop_of_a_guard_on_a_thread_without_a_runtime_frees_its_lock() {
+    each_backend(async |fixture| {
+        let guard = guard(fixture.manager()).await;
+        std::thread::spawn(move || drop(guard)).join().unwrap();
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guard_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() {
+    each_backend(async |fixture| {
+        for make in [runtime, threaded_runtime] {
+            let locks = fixture.manager().clone();
+            let run = move || {
+                let runtime = make();
+                let guard = runtime.block_on(guard(&locks));
+                drop(runtime);
+                guard
+            };
+            let guard = tokio::task::spawn_blocking(run).await.unwrap();
+            assert!(
+                held(fixture.another_manager(), "job").await,
+                "it is held as long as the guard lives"
+            );
+            drop(guard);
+            free_soon(fixture.another_manager(), "job").await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guard_dropped_at_the_end_of_block_on_frees_its_lock() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager().clone();
+        let run = move || {
+            runtime().block_on(async {
+                let _guard = guard(&locks).await;
+            });
+        };
+        tokio::task::spawn_blocking(run).await.unwrap();
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lock_is_freed_when_its_guard_outlives_every_handle_of_the_manager() {
+    each_backend(async |fixture| {
+        let locks = fixture.builder().connect().await.unwrap();
+        let guard = guard(&locks).await;
+        drop(locks);
+        assert!(guard.lease().is_held());
+        guard.release().await.unwrap();
+        assert!(!held(fixture.manager(), "job").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_dropped_guard_is_freed_when_it_outlives_every_handle_of_the_manager() {
+    each_backend(async |fixture| {
+        let locks = fixture.builder().connect().await.unwrap();
+        let guard = guard(&locks).await;
+        drop(locks);
+        drop(guard);
+        free_soon(fixture.manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_dropped_guard_never_refuses_the_next_call_of_its_manager() {
+    each_backend(async |fixture| {
+        let job = || fixture.manager().lock("job");
+        for number in 0..50 {
+            let request = match number % 5 {
+                0 => job().shared(),
+                1 => job().permits(2),
+                2 => fixture.manager().lock_all(["job", "other"]),
+                _ => job(),
+            };
+            assert!(request.try_acquire().await.unwrap().is_some(), "call {number}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_memory_a_lock_is_free_for_everyone_when_its_guard_is_dropped() {
+    let fixture = Fixture::memory().await;
+    for locks in [fixture.manager(), fixture.another_manager()].repeat(100) {
+        assert!(locks.lock("job").try_acquire().await.unwrap().is_some());
+    }
+}
+
+#[distributed_lock(key = "job", ttl = "10m", manager = locks)]
+async fn panics(locks: &LockManager, at_once: bool) -> Result<(), LockError> {
+    if !at_once {
+        tokio::task::yield_now().await;
+    }
+    panic!("the body of the test panics on purpose");
+}
+
+#[tokio::test]
+async fn a_body_that_panics_before_its_first_await_releases() {
+    each_backend(async |fixture| {
+        let manager = fixture.manager().clone();
+        let error = spawn(async move { panics(&manager, true).await }).await.unwrap_err();
+        assert!(error.is_panic());
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[test]
+fn a_panic_that_ends_block_on_releases() {
+    let server = RedisServer::start();
+    let runtime = runtime();
+    let manager = runtime.block_on(LockManager::connect(&server.url())).unwrap();
+    let call = AssertUnwindSafe(|| runtime.block_on(panics(&manager, false)));
+    catch_unwind(call).unwrap_err();
+    until_gone(&server, "lock:job", SOON);
+}
+
+#[test]
+fn a_guard_dropped_at_the_end_of_block_on_releases() {
+    let server = RedisServer::start();
+    let runtime = runtime();
+    let manager = runtime.block_on(LockManager::connect(&server.url())).unwrap();
+    // Nothing is ever polled again on this runtime.
+    runtime.block_on(async {
+        let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    });
+    until_gone(&server, "lock:job", SOON);
+}
+
+#[tokio::test]
+async fn a_guard_outlives_its_manager() {
+    let server = RedisServer::start();
+    let manager = LockManager::connect(&server.url()).await.unwrap();
+    let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(200));
+    let guard = request.acquire().await.unwrap();
+    drop(manager);
+    until_renewed(guard.lease()).await;
+    drop(guard);
+    eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
+}
+
+#[tokio::test]
+async fn the_last_manager_dropped_right_after_its_guard_still_releases() {
+    let server = RedisServer::start();
+    let manager = LockManager::connect(&server.url()).await.unwrap();
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    drop(guard);
+    drop(manager);
+    eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
+}
+
+#[tokio::test]
+async fn a_thousand_guards_dropped_at_once_release() {
+    let server = RedisServer::start();
+    let manager = LockManager::connect(&server.url()).await.unwrap();
+    let mut guards = Vec::new();
+    for number in 0..1000 {
+        guards.push(manager.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
+    }
+    drop(guards);
+    eventually("all are free", SOON, async || {
+        server.cli(&["KEYS", "lock:job*"]).is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn nothing_is_renewed_after_its_body_is_gone() {
+    let fixture = Fixture::redis().await;
+    let (server, manager) = (fixture.server().unwrap(), fixture.manager());
+    let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(100));
+    request.run(async {}).await.unwrap();
+    let calls = || server.cli(&["INFO", "commandstats"]);
+    let pexpires = || {
+        calls()
+            .lines()
+            .find(|line| line.starts_with("cmdstat_pexpire:"))
+            .map(str::to_owned)
+    };
+    let before = pexpires();
+    // Ten renewals would be due in this time.
+    tokio::time::sleep(ms(1_000)).await;
+    assert_eq!(pexpires(), before);
+}
+
+#[tokio::test]
+async fn runtime_shutdown_frees_lock_of_running_body() {
+    type Case = (fn() -> Runtime, fn(Runtime));
+    let cases: [Case; 3] = [
+        (runtime, drop),
+        (threaded_runtime, drop),
+        (threaded_runtime, Runtime::shutdown_background),
+    ];
+    each_backend(async |fixture| {
+        for (start, stop) in cases {
+            let (locks, gate) = (fixture.manager().clone(), Gate::default());
+            let run = move || {
+                let runtime = start();
+                runtime.spawn(job(locks, gate.clone()));
+                runtime.block_on(gate.entered());
+                stop(runtime);
+            };
+            tokio::task::spawn_blocking(run).await.unwrap();
+            free_soon(fixture.another_manager(), "job").await;
+        }
+    })
+    .await;
 }

@@ -1,77 +1,24 @@
-//! A manager works from any runtime, from several concurrently, and without one.
+//! A manager works on any runtime, on several at once and without one, and leaks no resources.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
 use lock_runtime::jobs::Outcome;
-use lock_runtime::{Fence, LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually_blocking, spawn};
+use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, free_soon, held, lease_here, ms, runtime, soon, threaded_runtime};
+use lock_tests::{
+    Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, eventually_blocking, spawn, until_renewed,
+};
+use tokio::runtime::Builder;
 
-use crate::support::{SOON, free_soon, held, key_here, lease_here, ms, runtime, soon, threaded_runtime};
+use crate::support::key_here;
 
-#[tokio::test]
-async fn a_manager_works_from_several_runtimes_at_once() {
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
-    async fn turn(locks: LockManager) -> Result<Fence, LockError> {
-        tokio::time::sleep(ms(2)).await;
-        Ok(lease_here().fence())
-    }
-    each_backend(async |fixture: Fixture| {
-        let threads: Vec<_> = [runtime, threaded_runtime, runtime]
-            .into_iter()
-            .map(|make| {
-                let locks = fixture.manager().clone();
-                std::thread::spawn(move || {
-                    make().block_on(async {
-                        let mut fences = Vec::new();
-                        for _ in 0..5 {
-                            fences.push(turn(locks.clone()).await.unwrap());
-                        }
-                        fences
-                    })
-                })
-            })
-            .collect();
-        let all = async {
-            while threads.iter().any(|thread| !thread.is_finished()) {
-                tokio::time::sleep(ms(5)).await
-            }
-        };
-        tokio::time::timeout(SOON * 4, all)
-            .await
-            .expect("all runtimes get their turns");
-        let fences: std::collections::HashSet<Fence> =
-            threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-        assert_eq!(fences.len(), 15);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_manager_outlives_the_runtime_that_made_it() {
-    each_backend(async |fixture: Fixture| {
-        let builder = fixture.builder();
-        let make = move || runtime().block_on(builder.connect()).unwrap();
-        let locks = tokio::task::spawn_blocking(make).await.unwrap();
-        let guard = locks
-            .lock("job")
-            .ttl(ms(3000))
-            .renew_every(ms(250))
-            .acquire()
-            .await
-            .unwrap();
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < ms(3600) {
-            assert!(guard.lease().is_held());
-            tokio::time::sleep(ms(20)).await;
-        }
-        guard.release().await.unwrap();
-    })
-    .await;
-}
+/// So many calls in one poll of a tokio task: more than tokio lets its channels answer in one.
+const IN_ONE_POLL: u64 = 150;
 
 #[test]
 fn a_manager_in_memory_may_be_made_outside_a_runtime() {
@@ -97,8 +44,8 @@ fn block_on<F: Future>(future: F) -> F::Output {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
             return output;
         }
-        assert!(begun.elapsed() < SOON * 2, "the future does not end");
-        std::thread::park_timeout(SOON);
+        assert!(begun.elapsed() < TIMEOUT, "the future does not end");
+        std::thread::park_timeout(BELOW_DEFAULT_WAIT);
     }
 }
 
@@ -110,7 +57,7 @@ async fn everything(locks: LockManager, others: LockManager) {
         let first = lease.remaining();
         // Busy, because there may be no timer here.
         while lease.remaining() <= first - ms(1) || begun.elapsed() < ms(5) {
-            assert!(begun.elapsed() < SOON, "no renewal");
+            assert!(begun.elapsed() < BELOW_DEFAULT_WAIT, "no renewal");
             std::thread::yield_now();
         }
         Ok(lease.is_held())
@@ -129,22 +76,15 @@ async fn everything(locks: LockManager, others: LockManager) {
         locks.lock("other job").wait(ms(100)).acquire().await.map(|_| ())
     };
     assert!(refused.await.unwrap_err().is_conflict());
-    let guard = locks.lock("job").wait(SOON).acquire().await.unwrap();
+    let guard = locks.lock("job").wait(BELOW_DEFAULT_WAIT).acquire().await.unwrap();
     drop(guard);
-    locks
-        .lock("job")
-        .wait(SOON)
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let request = locks.lock("job").wait(BELOW_DEFAULT_WAIT);
+    request.acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_runtime_without_timers_and_sockets_is_enough() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
         let bare = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -158,7 +98,7 @@ async fn a_runtime_without_timers_and_sockets_is_enough() {
 
 #[tokio::test]
 async fn no_runtime_is_enough() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
         let thread = std::thread::spawn(move || block_on(everything(locks, others)));
         let ended = tokio::task::spawn_blocking(move || thread.join()).await.unwrap();
@@ -167,9 +107,6 @@ async fn no_runtime_is_enough() {
     })
     .await;
 }
-
-/// So many calls in one poll of a tokio task: more than tokio lets its channels answer in one.
-const IN_ONE_POLL: u64 = 150;
 
 /// Calls under every policy, each run by an executor that knows nothing of tokio.
 fn calls_in_one_poll(locks: &LockManager) {
@@ -213,7 +150,7 @@ fn calls_in_one_poll(locks: &LockManager) {
 #[test]
 fn another_executor_may_run_any_number_of_calls_inside_one_poll_of_a_tokio_task() {
     for make in [runtime, threaded_runtime] {
-        make().block_on(each_backend(async |fixture: Fixture| {
+        make().block_on(each_backend(async |fixture| {
             let locks = fixture.manager().clone();
             // A task of its own: what `block_on` polls has no limit.
             spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
@@ -228,7 +165,7 @@ fn a_manager_that_is_dropped_leaves_no_thread_behind() {
     }
     const TEST: &str = "runtimes::a_manager_that_is_dropped_leaves_no_thread_behind";
     crate::manager::in_its_own_process(TEST, async || {
-        each_backend(async |fixture: Fixture| {
+        each_backend(async |fixture| {
             fixture.manager().lock("warm").run(async {}).await.unwrap();
             let before = threads();
             for number in 0..30 {
@@ -237,9 +174,149 @@ fn a_manager_that_is_dropped_leaves_no_thread_behind() {
                 drop(locks.lock(format!("job:{number}")).acquire().await.unwrap());
             }
             let few = || threads() <= before + 2;
-            eventually_blocking("the threads are gone", SOON, few);
+            eventually_blocking("the threads are gone", BELOW_DEFAULT_WAIT, few);
             assert!(!held(fixture.manager(), "job:7").await);
         })
         .await;
     });
+}
+
+/// A manager whose runtime is gone.
+fn connected(server: &RedisServer) -> LockManager {
+    runtime().block_on(LockManager::connect(&server.url())).unwrap()
+}
+
+#[test]
+fn a_hundred_runtimes_one_after_the_other_share_a_manager() {
+    let server = RedisServer::start();
+    let manager = connected(&server);
+    for _ in 0..100 {
+        runtime().block_on(manager.lock("job").run(async {})).unwrap();
+    }
+}
+
+#[test]
+fn a_waiter_on_one_runtime_is_woken_by_a_release_on_another() {
+    let server = RedisServer::start();
+    let manager = connected(&server);
+    let guard = runtime().block_on(manager.lock("job").ttl(LONG).acquire()).unwrap();
+    let (started, waits) = mpsc::channel();
+    let waiter = std::thread::spawn(move || {
+        runtime().block_on(async {
+            started.send(()).unwrap();
+            manager.lock("job").ttl(LONG).wait(LONG).acquire().await.map(drop)
+        })
+    });
+    waits.recv().unwrap();
+    runtime().block_on(guard.release()).unwrap();
+    eventually_blocking("the waiter got the lock", TIMEOUT, || waiter.is_finished());
+    waiter.join().unwrap().unwrap();
+}
+
+#[test]
+fn a_shutdown_gives_bodies_their_time_though_its_caller_s_clock_is_paused() {
+    let server = RedisServer::start();
+    let manager = connected(&server);
+    let guard = runtime().block_on(manager.lock("job").acquire()).unwrap();
+    let shutting_down = manager.clone();
+    let shutdown = std::thread::spawn(move || {
+        // Whenever nothing else is to do there, this clock jumps to its next timer.
+        let paused = Builder::new_current_thread().enable_all().start_paused(true).build();
+        paused.unwrap().block_on(shutting_down.shutdown(LONG));
+    });
+    let closed = || {
+        let another = runtime().block_on(manager.lock("another").try_acquire());
+        matches!(another, Err(LockError::ShutDown { .. }))
+    };
+    eventually_blocking("it has begun", SOON, closed);
+    assert!(!shutdown.is_finished());
+    runtime().block_on(guard.release()).unwrap();
+    shutdown.join().unwrap();
+}
+
+async fn tasks_left_by(work: impl Future<Output = ()>) -> usize {
+    let handle = tokio::runtime::Handle::current();
+    let before = handle.metrics().num_alive_tasks();
+    work.await;
+    handle.metrics().num_alive_tasks() - before
+}
+
+#[tokio::test]
+async fn a_call_leaves_no_task_on_the_callers_runtime() {
+    let fixture = Fixture::redis().await;
+    let manager = fixture.manager();
+    assert_eq!(
+        tasks_left_by(async { manager.lock("job").run(async {}).await.unwrap() }).await,
+        0
+    );
+}
+
+#[tokio::test]
+async fn managers_that_are_dropped_close_their_connections() {
+    let server = RedisServer::start();
+    for _ in 0..20 {
+        let manager = LockManager::connect(&server.url()).await.unwrap();
+        for _ in 0..2 {
+            manager.lock("job").run(async {}).await.unwrap();
+        }
+    }
+    let ours = || server.cli(&["CLIENT", "LIST"]).matches("user=default").count();
+    // Not blocking: those that live on this runtime are closed there.
+    eventually("nobody is connected", TIMEOUT, async || ours() == 0).await;
+}
+
+#[tokio::test]
+async fn calls_that_are_over_leave_no_connection_more() {
+    let server = RedisServer::start();
+    let manager = LockManager::connect(server.url()).await.unwrap();
+    let ours = || server.cli(&["CLIENT", "LIST"]).matches("user=default").count();
+    manager.lock("job").run(async {}).await.unwrap();
+    let before = ours();
+    for number in 0..100 {
+        manager.lock(format!("job:{number}")).run(async {}).await.unwrap();
+    }
+    // One for this runtime, which has called more than once.
+    assert!(ours() <= before + 1, "{} connections, before {before}", ours());
+}
+
+#[tokio::test]
+async fn concurrent_runtimes_exclude_each_other() {
+    each_backend(async |fixture| {
+        let counter = AtomicU32::new(0);
+        let increment = async || {
+            let before = counter.load(Ordering::SeqCst);
+            tokio::time::sleep(ms(1)).await;
+            counter.store(before + 1, Ordering::SeqCst);
+        };
+        let locks = fixture.manager();
+        let calls = async || {
+            for _ in 0..15 {
+                locks.lock("job").wait(TIMEOUT * 2).run(increment()).await.unwrap();
+            }
+        };
+        std::thread::scope(|scope| {
+            for start in [runtime, threaded_runtime, runtime, runtime] {
+                scope.spawn(move || start().block_on(calls()));
+            }
+        });
+        assert_eq!(counter.into_inner(), 60);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn manager_and_guard_outlive_runtimes_that_created_them() {
+    each_backend(async |fixture| {
+        let builder = fixture.builder();
+        let acquire = move || {
+            let locks = runtime().block_on(builder.connect()).unwrap();
+            runtime()
+                .block_on(locks.lock("job").renew_every(ms(100)).acquire())
+                .unwrap()
+        };
+        let guard = tokio::task::spawn_blocking(acquire).await.unwrap();
+        until_renewed(guard.lease()).await;
+        guard.release().await.unwrap();
+    })
+    .await;
 }

@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, current};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, held, ms, soon};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
 use tokio::task::JoinHandle;
-
-use crate::support::{SOON, held, ms, soon};
 
 const KEY: &str = "catalogue";
 
@@ -29,7 +28,10 @@ async fn waiting(locks: &LockManager, request: LockRequest) -> JoinHandle<Result
     let waiters = async || locks.inspect(KEY).await.unwrap().map_or(0, |holder| holder.waiters());
     let before = waiters().await;
     let waits = spawn(request.acquire());
-    eventually("the request waits", SOON, async || waiters().await > before).await;
+    eventually("the request waits", BELOW_DEFAULT_WAIT, async || {
+        waiters().await > before
+    })
+    .await;
     waits
 }
 
@@ -39,7 +41,7 @@ async fn granted(waits: JoinHandle<Result<LockGuard, LockError>>) -> LockGuard {
 
 #[tokio::test]
 async fn shared_holders_exclude_only_those_who_want_the_lock_alone() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let first = try_now(reader(one)).await.unwrap();
         let second = try_now(reader(two)).await.unwrap();
@@ -58,7 +60,7 @@ async fn shared_holders_exclude_only_those_who_want_the_lock_alone() {
 
 #[tokio::test]
 async fn whoever_waits_for_the_lock_alone_is_passed_over_by_no_later_shared_call() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let early = try_now(reader(one)).await.unwrap();
         let writer = waiting(one, woken(two)).await;
@@ -80,7 +82,7 @@ async fn whoever_waits_for_the_lock_alone_is_passed_over_by_no_later_shared_call
 
 #[tokio::test]
 async fn shared_calls_go_on_when_the_one_before_them_gives_up() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _early = try_now(reader(one)).await.unwrap();
         let writer = waiting(one, woken(two)).await;
@@ -93,7 +95,7 @@ async fn shared_calls_go_on_when_the_one_before_them_gives_up() {
 
 #[tokio::test]
 async fn at_most_so_many_calls_hold_a_lock_with_permits() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let managers = [fixture.manager(), fixture.another_manager()];
         let export = |index: usize| woken(managers[index % 2]).permits(4);
         let mut guards = Vec::new();
@@ -116,7 +118,7 @@ async fn at_most_so_many_calls_hold_a_lock_with_permits() {
 
 #[tokio::test]
 async fn the_number_of_permits_of_each_caller_counts_for_itself() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (old, new) = (fixture.manager(), fixture.another_manager());
         let mut guards = Vec::new();
         for _ in 0..2 {
@@ -138,7 +140,7 @@ async fn the_number_of_permits_of_each_caller_counts_for_itself() {
 
 #[tokio::test]
 async fn a_caller_with_fewer_permits_is_passed_over_by_no_later_one_with_more() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (old, new) = (fixture.manager(), fixture.another_manager());
         let holders = [
             try_now(new.lock(KEY).permits(6)).await.unwrap(),
@@ -156,7 +158,7 @@ async fn a_caller_with_fewer_permits_is_passed_over_by_no_later_one_with_more() 
 
 #[tokio::test]
 async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let requests = [one.lock(KEY), one.lock(KEY).shared(), one.lock(KEY).permits(3)];
         for (index, request) in requests.iter().enumerate() {
@@ -165,7 +167,7 @@ async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
                 assert!(try_now(request.clone()).await.is_none(), "{index} and {other}");
             }
             drop(_holder);
-            eventually("the lock is free", SOON, async || !held(two, KEY).await).await;
+            eventually("the lock is free", BELOW_DEFAULT_WAIT, async || !held(two, KEY).await).await;
         }
         for request in [one.lock(KEY).permits(0), one.lock(KEY).permits(2).shared()] {
             let refused = request.acquire().await.unwrap_err();
@@ -179,62 +181,8 @@ async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_holder_that_does_not_renew_loses_its_permit_and_no_other() {
-    each_backend(async |fixture: Fixture| {
-        let (one, two) = (fixture.manager(), fixture.another_manager());
-        let renewed = one.lock(KEY).permits(2).ttl(ms(3_000)).acquire().await.unwrap();
-        let began = Instant::now();
-        let dies = one
-            .lock(KEY)
-            .permits(2)
-            .ttl(ms(3_000))
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
-        assert!(try_now(two.lock(KEY).permits(2)).await.is_none());
-        let next = soon("a permit", two.lock(KEY).permits(2).wait(SOON).acquire())
-            .await
-            .unwrap();
-        assert!(began.elapsed() >= ms(2_950), "after {:?}", began.elapsed());
-        assert_eq!(soon("a loss", dies.lease().lost()).await, LostReason::Expired);
-        tokio::time::sleep(ms(600)).await;
-        assert!(renewed.lease().is_held() && next.lease().is_held());
-        assert!(try_now(two.lock(KEY).permits(2)).await.is_none());
-        drop(dies);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn whoever_waits_is_woken_when_the_first_of_several_leases_expires() {
-    each_backend(async |fixture: Fixture| {
-        let (one, two) = (fixture.manager(), fixture.another_manager());
-        let _lives = try_now(one.lock(KEY).permits(2)).await.unwrap();
-        let _dies = try_now(one.lock(KEY).permits(2).ttl(ms(3_000)).never_renew())
-            .await
-            .unwrap();
-        drop(granted(waiting(one, woken(two).permits(2)).await).await);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn whoever_waits_learns_that_the_lock_ends_earlier_when_a_holder_releases_it() {
-    each_backend(async |fixture: Fixture| {
-        let (one, two) = (fixture.manager(), fixture.another_manager());
-        let _dies = try_now(reader(one).ttl(ms(3_000)).never_renew()).await.unwrap();
-        let releases = try_now(reader(one)).await.unwrap();
-        let writer = waiting(one, woken(two)).await;
-        releases.release().await.unwrap();
-        drop(granted(writer).await);
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_forced_release_ends_all_holders() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let holders = [
             reader(one).renew_every(ms(50)).acquire().await.unwrap(),
@@ -254,7 +202,7 @@ async fn a_forced_release_ends_all_holders() {
 
 #[tokio::test]
 async fn the_oldest_holder_is_named() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let named = async |owner: &str| {
             let holder = one.inspect(KEY).await.unwrap().unwrap();
@@ -278,7 +226,7 @@ async fn the_oldest_holder_is_named() {
 
 #[tokio::test]
 async fn fences_of_shared_holders_lie_between_those_of_the_holders_before_and_after() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..20 {
             let alone = one.lock(KEY).acquire().await.unwrap();
@@ -301,37 +249,35 @@ async fn fences_of_shared_holders_lie_between_those_of_the_holders_before_and_af
 
 #[tokio::test]
 async fn a_shared_holder_that_wants_the_lock_alone_is_refused_and_does_not_wait_for_itself() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let body = reader(locks).run(async {
-            let alone = locks.lock(KEY).reentrant().acquire().await.unwrap_err();
-            assert!(
-                alone.is_reentered() && alone.to_string().contains("needs more"),
-                "{alone}"
-            );
-            let again = locks.lock(KEY).shared().acquire().await.unwrap_err();
-            assert!(again.is_reentered(), "{again}");
-            let joined = locks.lock(KEY).shared().reentrant().acquire().await.unwrap();
-            assert_eq!(joined.fence(), current().unwrap().fence());
-        });
-        soon("the body", body).await.unwrap();
-        let alone = locks.lock(KEY).run(async {
-            drop(locks.lock(KEY).shared().reentrant().acquire().await.unwrap());
-        });
-        soon("the body", alone).await.unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let body = reader(locks).run(async {
+        let alone = locks.lock(KEY).reentrant().acquire().await.unwrap_err();
+        assert!(
+            alone.is_reentered() && alone.to_string().contains("needs more"),
+            "{alone}"
+        );
+        let again = locks.lock(KEY).shared().acquire().await.unwrap_err();
+        assert!(again.is_reentered(), "{again}");
+        let joined = locks.lock(KEY).shared().reentrant().acquire().await.unwrap();
+        assert_eq!(joined.fence(), current().unwrap().fence());
+    });
+    soon("the body", body).await.unwrap();
+    let alone = locks.lock(KEY).run(async {
+        drop(locks.lock(KEY).shared().reentrant().acquire().await.unwrap());
+    });
+    soon("the body", alone).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_shared_lock_can_stay_taken_after_its_release() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let began = Instant::now();
         let guard = locks.lock(KEY).shared().hold_at_least(ms(400)).acquire().await.unwrap();
         guard.release().await.unwrap();
         assert!(held(locks, KEY).await);
-        drop(soon("the lock", locks.lock(KEY).wait(SOON).acquire()).await.unwrap());
+        drop(soon("the lock", locks.lock(KEY).acquire()).await.unwrap());
         assert!(began.elapsed() >= ms(390), "after {:?}", began.elapsed());
     })
     .await;

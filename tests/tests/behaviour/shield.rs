@@ -6,13 +6,14 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::post;
 use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock, shield};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Gate, free_soon, held, ms, soon};
 use lock_tests::traces::Traces;
-use lock_tests::{each_backend, eventually, poll_until, spawn, until_waited_for};
+use lock_tests::{TIMEOUT, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Gate, Log, SOON, free_soon, held, ms, soon};
+use crate::support::{Log, LogOnDrop};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -61,22 +62,13 @@ impl Shop {
     }
 }
 
-/// Says when the future that owns it is dropped.
-struct Dropped(Log);
-
-impl Drop for Dropped {
-    fn drop(&mut self) {
-        self.0.say("dropped");
-    }
-}
-
 /// Shields `work`, and drops it after 100 ms. Returns what was logged `later`. Needs a paused
 /// clock.
 async fn hang_up<F>(shop: &Shop, later: Duration, work: impl FnOnce(Shop) -> F) -> Vec<String>
 where
     F: Future + Send + 'static,
 {
-    let (work, dropped) = (work(shop.clone()), Dropped(shop.log.clone()));
+    let (work, dropped) = (work(shop.clone()), LogOnDrop(shop.log.clone()));
     let shielded = shield(async move {
         let _dropped = dropped;
         drop(work.await);
@@ -94,7 +86,7 @@ async fn a_body_goes_on_under_its_lock_and_a_shutdown_waits_for_it() {
         poll_until(shield(async move { own.ship().await }), shop.gate.entered()).await;
         assert!(held(fixture.another_manager(), "order").await);
         let shutdown = async {
-            fixture.manager().shutdown(SOON).await;
+            fixture.manager().shutdown(TIMEOUT).await;
             shop.log.say("shut down");
         };
         tokio::join!(biased; shutdown, async { shop.gate.open() });
@@ -109,7 +101,7 @@ async fn a_call_that_still_waits_is_dropped_at_once() {
     each_backend(async |fixture| {
         let shop = Shop::on(fixture.manager());
         let _holder = fixture.another_manager().lock("order").acquire().await.unwrap();
-        let (own, dropped) = (shop.clone(), Dropped(shop.log.clone()));
+        let (own, dropped) = (shop.clone(), LogOnDrop(shop.log.clone()));
         let waiting = shield(async move {
             let _dropped = dropped;
             own.ship().await
@@ -206,7 +198,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 #[test]
 fn without_a_runtime_the_future_is_dropped() {
     let shop = Shop::on(&LockManager::in_memory());
-    let (own, dropped) = (shop.clone(), Dropped(shop.log.clone()));
+    let (own, dropped) = (shop.clone(), LogOnDrop(shop.log.clone()));
     let shielded = shield(async move {
         let _dropped = dropped;
         own.ship().await
@@ -246,7 +238,7 @@ async fn behind_the_layer_a_handler_goes_on_when_its_client_hangs_up() {
         let shop = Shop::on(&LockManager::in_memory());
         let own = shop.clone();
         let handler = move || async move {
-            let _dropped = Dropped(own.log.clone());
+            let _dropped = LogOnDrop(own.log.clone());
             own.ship().await.unwrap();
         };
         let mut app = Router::new().route("/", post(handler));
@@ -267,7 +259,7 @@ async fn behind_the_layer_a_handler_goes_on_when_its_client_hangs_up() {
             .await
             .unwrap();
         shop.gate.open();
-        eventually("the handler ends", SOON, async || {
+        eventually("the handler ends", BELOW_DEFAULT_WAIT, async || {
             shop.log.lines().len() == expected.len()
         })
         .await;

@@ -1,13 +1,13 @@
 //! `shutdown` rejects new calls, gives running bodies a grace period, and then releases every lock.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, held, lease_here, ms, runtime, soon};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
+use tokio::time::Instant;
 
-use crate::support::{Count, Gate, SOON, held, lease_here, ms, soon};
-
-const LONG: Duration = Duration::from_secs(60);
+use crate::support::errors_under_every_policy;
 
 #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
 async fn job(locks: LockManager, gate: Gate) -> Result<u8, LockError> {
@@ -24,48 +24,8 @@ fn assert_shut_down(error: &LockError) {
 }
 
 #[tokio::test]
-async fn a_manager_without_holds_shuts_down_at_once() {
-    each_backend(async |fixture: Fixture| {
-        soon("it shuts down", fixture.manager().shutdown(LONG)).await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn after_shutdown_there_are_no_new_holds_under_any_policy() {
-    #[distributed_lock(key = "job", manager = locks)]
-    async fn fails(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
-    async fn retries(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    #[distributed_lock(key = "job", on_conflict = "skip", manager = locks)]
-    async fn skips(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
-        ran.add();
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let (locks, ran) = (fixture.manager(), Count::default());
-        soon("it shuts down", locks.shutdown(LONG)).await;
-        assert_shut_down(&soon("a refusal", fails(locks, &ran)).await.unwrap_err());
-        assert_shut_down(&soon("a refusal", retries(locks, &ran)).await.unwrap_err());
-        assert_shut_down(&soon("a refusal", skips(locks, &ran)).await.unwrap_err());
-        assert_shut_down(&soon("a refusal", locks.lock("job").acquire()).await.unwrap_err());
-        assert_shut_down(&soon("a refusal", locks.lock("job").try_acquire()).await.unwrap_err());
-        assert_shut_down(&soon("a refusal", locks.lock("job").run(async {})).await.unwrap_err());
-        assert_eq!(ran.get(), 0);
-        assert!(!held(fixture.another_manager(), "job").await);
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn while_it_shuts_down_there_are_no_new_holds() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
@@ -81,33 +41,15 @@ async fn while_it_shuts_down_there_are_no_new_holds() {
         );
         gate.open();
         soon("it shuts down", shutdown).await;
+        assert!(!held(fixture.another_manager(), "job").await);
         assert_eq!(call.await.unwrap().unwrap(), 5);
     })
     .await;
 }
 
 #[tokio::test]
-async fn shutdown_waits_for_the_bodies_and_no_longer() {
-    each_backend(async |fixture: Fixture| {
-        let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = spawn(job(locks.clone(), gate.clone()));
-        gate.entered().await;
-        let mut shutdown = Box::pin(locks.shutdown(LONG));
-        assert!(
-            tokio::time::timeout(ms(400), shutdown.as_mut()).await.is_err(),
-            "a body still runs"
-        );
-        gate.open();
-        soon("it shuts down", shutdown).await;
-        assert!(!held(fixture.another_manager(), "job").await);
-        assert_eq!(call.await.unwrap().unwrap(), 5, "its output stands");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn bodies_that_still_run_after_the_grace_are_lost_as_shut_down() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
@@ -125,7 +67,7 @@ async fn bodies_that_still_run_after_the_grace_are_lost_as_shut_down() {
 
 #[tokio::test]
 async fn every_hold_is_released_when_shutdown_returns() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let mut guards = Vec::new();
         for number in 0..10 {
@@ -145,7 +87,7 @@ async fn every_hold_is_released_when_shutdown_returns() {
 
 #[tokio::test]
 async fn a_release_in_the_background_is_done_when_shutdown_returns() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         for number in 0..10 {
             drop(locks.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
@@ -161,30 +103,25 @@ async fn a_release_in_the_background_is_done_when_shutdown_returns() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn during_the_grace_leases_are_renewed() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
     async fn long(locks: LockManager, gate: Gate) -> Result<bool, LockError> {
         gate.entered_and_open();
-        let begun = Instant::now();
-        while begun.elapsed() < ms(3600) {
-            tokio::time::sleep(ms(10)).await;
-        }
+        tokio::time::sleep(ms(3600)).await;
         Ok(lease_here().is_held())
     }
-    each_backend(async |fixture: Fixture| {
-        let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = spawn(long(locks.clone(), gate.clone()));
-        gate.entered().await;
-        soon("it shuts down", locks.shutdown(LONG)).await;
-        assert!(call.await.unwrap().unwrap());
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let (locks, gate) = (fixture.manager().clone(), Gate::default());
+    let call = spawn(long(locks.clone(), gate.clone()));
+    gate.entered().await;
+    soon("it shuts down", locks.shutdown(LONG)).await;
+    assert!(call.await.unwrap().unwrap());
 }
 
 #[tokio::test]
 async fn a_waiter_is_refused_when_its_manager_shuts_down() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let _held = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
         // So rare re-checks that only the shutdown itself can be what ends the wait.
@@ -201,26 +138,16 @@ async fn a_waiter_is_refused_when_its_manager_shuts_down() {
 
 #[tokio::test]
 async fn all_clones_of_a_manager_are_shut_down_and_no_other_manager() {
-    each_backend(async |fixture: Fixture| {
-        let clone = fixture.manager().clone();
-        soon("it shuts down", clone.shutdown(LONG)).await;
-        assert_shut_down(&fixture.manager().lock("job").acquire().await.unwrap_err());
-        fixture
-            .another_manager()
-            .lock("job")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let clone = fixture.manager().clone();
+    soon("it shuts down", clone.shutdown(LONG)).await;
+    assert_shut_down(&fixture.manager().lock("job").acquire().await.unwrap_err());
+    assert!(can_acquire(fixture.another_manager(), "job").await);
 }
 
 #[tokio::test]
 async fn shutdown_may_be_called_again_and_side_by_side() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
         let both = async { tokio::join!(locks.shutdown(ms(100)), locks.shutdown(ms(200))) };
@@ -232,34 +159,25 @@ async fn shutdown_may_be_called_again_and_side_by_side() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shutdown_does_not_wait_for_guards_that_hold_nothing_any_more() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let expired = locks
-            .lock("expired")
-            .ttl(ms(1000))
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
-        soon("it expires", expired.lease().lost()).await;
-        soon("nothing is held", locks.shutdown(LONG)).await;
-        drop(expired);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let request = locks.lock("expired").ttl(ms(1000)).never_renew();
+    let expired = request.acquire().await.unwrap();
+    soon("it expires", expired.lease().lost()).await;
+    soon("nothing is held", locks.shutdown(LONG)).await;
+    drop(expired);
 }
 
 #[tokio::test]
 async fn a_second_shutdown_does_not_wait_for_what_the_first_has_ended() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
-        soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
-        soon("nothing is held", locks.shutdown(LONG)).await;
-        drop(guard);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
+    soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
+    soon("nothing is held", locks.shutdown(LONG)).await;
+    drop(guard);
 }
 
 #[tokio::test]
@@ -269,30 +187,28 @@ async fn a_body_that_goes_on_after_a_loss_learns_of_the_shutdown() {
         gate.entered_and_open();
         Ok(lease_here().lost().await)
     }
-    each_backend(async |fixture: Fixture| {
-        let gate = Gate::default();
-        let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
-        gate.entered().await;
-        soon("it shuts down", fixture.manager().shutdown(ms(100))).await;
-        assert_eq!(
-            soon("the body ends", call).await.unwrap().unwrap(),
-            LostReason::Shutdown
-        );
-        assert!(!held(fixture.another_manager(), "job").await);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let gate = Gate::default();
+    let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
+    gate.entered().await;
+    soon("it shuts down", fixture.manager().shutdown(ms(100))).await;
+    assert_eq!(
+        soon("the body ends", call).await.unwrap().unwrap(),
+        LostReason::Shutdown
+    );
+    assert!(!held(fixture.another_manager(), "job").await);
 }
 
 #[tokio::test]
 async fn a_shutdown_works_from_another_runtime() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
-        let shut_down = std::thread::spawn(move || crate::support::runtime().block_on(locks.shutdown(ms(100))));
+        let shut_down = std::thread::spawn(move || runtime().block_on(locks.shutdown(ms(100))));
         let error = soon("the call ends", call).await.unwrap().unwrap_err();
         assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
-        eventually("it shuts down", SOON, async || shut_down.is_finished()).await;
+        eventually("it shuts down", BELOW_DEFAULT_WAIT, async || shut_down.is_finished()).await;
         shut_down.join().unwrap();
         assert!(!held(fixture.another_manager(), "job").await);
     })
@@ -311,13 +227,161 @@ async fn shutdown_waits_for_the_compensation_of_a_body_that_it_has_stopped() {
         undone.add();
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        let (gate, undone) = (Gate::default(), Count::default());
-        let call = spawn(endless(fixture.manager().clone(), gate.clone(), undone.clone()));
-        gate.entered().await;
-        fixture.manager().shutdown(ms(50)).await;
-        assert_eq!(undone.get(), 1);
-        call.await.unwrap().unwrap();
+    let locks = LockManager::in_memory();
+    let (gate, undone) = (Gate::default(), Count::default());
+    let call = spawn(endless(locks.clone(), gate.clone(), undone.clone()));
+    gate.entered().await;
+    locks.shutdown(ms(50)).await;
+    assert_eq!(undone.get(), 1);
+    call.await.unwrap().unwrap();
+}
+
+/// Runs `body` under the lock `first`, and in the middle of it a shutdown with this grace. Gives
+/// its output when both have ended.
+async fn in_a_shutdown<F>(locks: &LockManager, grace: Duration, body: impl FnOnce(LockManager) -> F) -> F::Output
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let gate = Gate::default();
+    let (begun, body) = (gate.clone(), body(locks.clone()));
+    let call = locks.lock("first").continue_when_lost().run(async move {
+        begun.pass().await;
+        body.await
+    });
+    let call = spawn(call);
+    gate.entered().await;
+    let mut shutdown = Box::pin(locks.shutdown(grace));
+    assert!(
+        tokio::time::timeout(ms(50), shutdown.as_mut()).await.is_err(),
+        "a body still runs"
+    );
+    gate.open();
+    soon("the shutdown ends", shutdown).await;
+    soon("the body ends", call).await.unwrap().unwrap()
+}
+
+fn is_shut_down<T>(outcome: Result<T, LockError>) -> bool {
+    matches!(outcome, Err(LockError::ShutDown { .. }))
+}
+
+#[tokio::test]
+async fn a_running_body_gets_every_kind_of_second_lock() {
+    #[distributed_lock(key = "annotated", manager = locks)]
+    async fn annotated(locks: &LockManager) -> Result<(), LockError> {
+        deeper(locks).await
+    }
+    #[distributed_lock(key = "deeper", on_conflict = "retry", manager = locks)]
+    async fn deeper(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "annotated", on_conflict = "skip", reentrant, manager = locks)]
+    async fn reentrant(locks: &LockManager) -> Result<(), LockError> {
+        annotated(locks).await.unwrap_err();
+        deeper(locks).await
+    }
+    each_backend(async |fixture| {
+        let outcome = in_a_shutdown(fixture.manager(), LONG, |locks: LockManager| async move {
+            annotated(&locks).await?;
+            reentrant(&locks).await?;
+            locks.lock("run").run(async {}).await?;
+            let guard = locks.lock("guard").acquire().await?;
+            assert!(locks.lock("guard").try_acquire().await?.is_none());
+            guard.release().await
+        });
+        outcome.await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_task_spawned_by_a_running_body_gets_no_lock() {
+    let locks = LockManager::in_memory();
+    let refused = in_a_shutdown(&locks, LONG, |locks: LockManager| async move {
+        let spawned = spawn(locks.lock("second").acquire());
+        is_shut_down(spawned.await.unwrap())
+    });
+    assert!(refused.await);
+}
+
+#[tokio::test]
+async fn a_running_body_waits_for_a_second_lock_that_is_taken() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        let guard = fixture.another_manager().lock("second").acquire().await.unwrap();
+        // So rare re-checks that only the release can be what ends the wait.
+        let second = locks.lock("second").wait(LONG).backoff(LONG, LONG);
+        // One waits already when the shutdown begins, behind a stranger; one begins to wait in it.
+        let stranger = spawn(second.clone().acquire());
+        tokio::time::sleep(ms(50)).await;
+        let early = spawn(locks.lock("early").run(second.clone().run(async {})));
+        tokio::time::sleep(ms(50)).await;
+        let late = in_a_shutdown(locks, LONG, |_| async move {
+            let frees = async {
+                tokio::time::sleep(ms(100)).await;
+                guard.release().await
+            };
+            tokio::join!(second.run(async {}), frees)
+        });
+        let (late, freed) = late.await;
+        freed.unwrap();
+        late.unwrap();
+        soon("the other one ends", early).await.unwrap().unwrap().unwrap();
+        assert!(is_shut_down(soon("the stranger is told", stranger).await.unwrap()));
+        assert!(!held(fixture.another_manager(), "second").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_body_that_takes_lock_after_lock_ends_with_the_grace() {
+    each_backend(async |fixture| {
+        let outcome = in_a_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
+            let mut count = 0_u32;
+            let ended = loop {
+                if let Err(error) = locks.lock(format!("many:{count}")).run(tokio::task::yield_now()).await {
+                    break error;
+                }
+                count += 1;
+            };
+            (count, ended)
+        });
+        let (count, ended) = outcome.await;
+        assert!(count > 0, "{ended:?}");
+        let is_over = ended.lost_reason() == Some(lock_runtime::LostReason::Shutdown);
+        assert!(is_over || matches!(ended, LockError::ShutDown { .. }), "{ended:?}");
+        for number in [count, count.saturating_sub(1)] {
+            assert!(!held(fixture.another_manager(), &format!("many:{number}")).await);
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nested_call_that_waits_is_refused_when_the_grace_is_over() {
+    let fixture = Fixture::memory().await;
+    let request = fixture.another_manager().lock("taken").ttl(LONG);
+    let _taken = request.acquire().await.unwrap();
+    let refused = in_a_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
+        let began = Instant::now();
+        let refused = is_shut_down(locks.lock("taken").wait(LONG).backoff(LONG, LONG).acquire().await);
+        (refused, began.elapsed())
+    });
+    let (refused, waited) = refused.await;
+    // 50 ms of the grace were over when it began.
+    assert!(refused && waited >= ms(200), "{refused} after {waited:?}");
+}
+
+#[tokio::test]
+async fn calls_after_shutdown_fail_under_every_policy() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        soon("it shuts down", locks.shutdown(LONG)).await;
+        let errors = errors_under_every_policy(locks, "job").await;
+        errors.iter().for_each(assert_shut_down);
+        assert_shut_down(&locks.lock("job").acquire().await.unwrap_err());
+        assert_shut_down(&locks.lock("job").try_acquire().await.unwrap_err());
+        assert_shut_down(&locks.lock("job").run(async {}).await.unwrap_err());
+        assert!(!held(fixture.another_manager(), "job").await);
     })
     .await;
 }

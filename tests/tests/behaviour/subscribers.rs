@@ -7,13 +7,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, ms, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
 use tracing::dispatcher::Dispatch;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{DefaultGuard, set_default};
 use tracing::{Event, Level, Metadata, Subscriber};
-
-use crate::support::{Count, Gate, SOON, ms, soon};
 
 /// Does this at every warning of the library, on the thread that gives it.
 struct AtAWarning<F>(F);
@@ -82,23 +81,11 @@ async fn run_until_taken_away(fixture: &Fixture, body: impl Future<Output = ()>)
 
 #[tokio::test]
 async fn a_subscriber_that_panics_does_not_keep_a_body_from_being_stopped() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (_here, panics) = panics_at_warnings();
         let error = run_until_taken_away(&fixture, pending()).await;
         assert!(error.is_lost(), "{error:?}");
-        eventually("the subscriber was told", SOON, async || panics.get() > 0).await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_subscriber_that_panics_does_not_keep_a_body_from_being_stopped_when_its_lease_expires() {
-    each_backend(async |fixture: Fixture| {
-        let (_here, panics) = panics_at_warnings();
-        let lock = fixture.manager().lock("job").ttl(ms(2000)).never_renew();
-        let ended = soon("the body is stopped", lock.run(pending::<()>())).await;
-        assert!(ended.unwrap_err().is_lost());
-        eventually("the subscriber was told", SOON, async || panics.get() > 0).await;
+        eventually("the subscriber was told", BELOW_DEFAULT_WAIT, async || panics.get() > 0).await;
     })
     .await;
 }
@@ -107,22 +94,21 @@ async fn a_subscriber_that_panics_does_not_keep_a_body_from_being_stopped_when_i
 async fn a_subscriber_that_panics_does_not_end_the_renewal_of_other_leases() {
     async fn renewed(locks: &LockManager, what: &str, guard: &lock_runtime::LockGuard) {
         let mut last = guard.lease().remaining();
-        eventually(what, SOON, async || {
+        eventually(what, BELOW_DEFAULT_WAIT, async || {
             let before = std::mem::replace(&mut last, guard.lease().remaining());
             last > before
         })
         .await;
         assert!(locks.inspect("other job").await.unwrap().is_some());
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let other = fixture.manager().lock("other job").ttl(ms(60_000)).renew_every(ms(100));
         let other = other.acquire().await.unwrap();
         let (_here, panics) = panics_at_warnings();
         let lock = fixture.manager().lock("job").ttl(ms(2000)).never_renew();
-        soon("the body is stopped", lock.run(pending::<()>()))
-            .await
-            .unwrap_err();
-        eventually("the subscriber was told", SOON, async || panics.get() > 0).await;
+        let ended = soon("the body is stopped", lock.run(pending::<()>())).await;
+        assert!(ended.unwrap_err().is_lost());
+        eventually("the subscriber was told", BELOW_DEFAULT_WAIT, async || panics.get() > 0).await;
         // What was under way may still be answered; one more is not.
         renewed(fixture.manager(), "a renewal after the panic", &other).await;
         renewed(fixture.manager(), "another renewal after the panic", &other).await;
@@ -138,13 +124,13 @@ async fn a_subscriber_that_takes_its_time_does_not_keep_a_body_from_being_stoppe
             self.0.store(true, Ordering::SeqCst);
         }
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (dropped, in_time) = (Arc::new(AtomicBool::new(false)), Count::default());
         let (seen, count) = (Arc::clone(&dropped), in_time.clone());
         let _here = at_a_warning(move || {
             // Busy until the body is gone.
             let begun = Instant::now();
-            while !seen.load(Ordering::SeqCst) && begun.elapsed() < SOON * 2 {
+            while !seen.load(Ordering::SeqCst) && begun.elapsed() < TIMEOUT {
                 std::thread::sleep(Duration::from_millis(5));
             }
             if seen.load(Ordering::SeqCst) {
@@ -158,7 +144,10 @@ async fn a_subscriber_that_takes_its_time_does_not_keep_a_body_from_being_stoppe
         };
         let error = run_until_taken_away(&fixture, body).await;
         assert!(error.is_lost(), "{error:?}");
-        eventually("the subscriber saw the body dropped", SOON, async || in_time.get() > 0).await;
+        eventually("the subscriber saw the body dropped", BELOW_DEFAULT_WAIT, async || {
+            in_time.get() > 0
+        })
+        .await;
     })
     .await;
 }

@@ -1,41 +1,10 @@
 //! Shared helpers: time limits, bodies that wait for a signal, and records of when locks were held.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use lock_runtime::{Lease, LockManager};
-use lock_tests::{eventually, spawn, within};
-use tokio::sync::Notify;
-
-/// The longest that something may take which happens immediately, on a machine with other work. Far
-/// below the default ttl (30 s) and the default wait (10 s), so that neither is taken for it.
-pub(crate) const SOON: Duration = Duration::from_secs(8);
-
-pub(crate) const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
-
-/// What is taken off a ttl for clocks that differ.
-pub(crate) fn drift(ttl: Duration) -> Duration {
-    ttl / 100 + ms(2)
-}
-
-/// Awaits something that must happen immediately.
-pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
-    within(SOON, what, future).await
-}
-
-/// Whether anybody holds the key.
-pub(crate) async fn held(manager: &LockManager, key: &str) -> bool {
-    manager.inspect(key).await.unwrap().is_some()
-}
-
-/// Waits until nobody holds the key.
-pub(crate) async fn free_soon(manager: &LockManager, key: &str) {
-    let what = format!("the lock {key} is free");
-    eventually(&what, SOON, async || !held(manager, key).await).await;
-}
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{Gate, held, lease_here, runtime, soon};
+use lock_tests::spawn;
 
 /// [`held`] for code that cannot await, from a runtime of its own.
 pub(crate) fn held_blocking(manager: &LockManager, key: &str) -> bool {
@@ -45,78 +14,9 @@ pub(crate) fn held_blocking(manager: &LockManager, key: &str) -> bool {
     })
 }
 
-/// A runtime of one thread.
-pub(crate) fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-}
-
-/// A runtime with two workers.
-pub(crate) fn threaded_runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap()
-}
-
 /// The key of the hold that surrounds the caller.
 pub(crate) fn key_here() -> String {
     lease_here().key().to_string()
-}
-
-/// The lease of the hold that surrounds the caller.
-pub(crate) fn lease_here() -> Lease {
-    lock_runtime::current().expect("a body under a lock has a lease")
-}
-
-/// A body under test stops at the gate, says that it is there, and continues when it is told to.
-#[derive(Clone, Default)]
-pub(crate) struct Gate(Arc<Doors>);
-
-#[derive(Default)]
-struct Doors {
-    entered: Notify,
-    opened: Notify,
-}
-
-impl Gate {
-    /// For the body: waits until the gate is open.
-    pub(crate) async fn pass(&self) {
-        self.0.entered.notify_one();
-        self.0.opened.notified().await;
-    }
-
-    /// For a body that does not stop: says that it is there.
-    pub(crate) fn entered_and_open(&self) {
-        self.0.entered.notify_one();
-    }
-
-    /// For the test: waits until a body is at the gate.
-    pub(crate) async fn entered(&self) {
-        soon("a body has begun", self.0.entered.notified()).await;
-    }
-
-    /// For the test: lets one body continue.
-    pub(crate) fn open(&self) {
-        self.0.opened.notify_one();
-    }
-}
-
-/// Counts how often something happened.
-#[derive(Clone, Default)]
-pub(crate) struct Count(Arc<AtomicU32>);
-
-impl Count {
-    pub(crate) fn add(&self) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-
-    pub(crate) fn get(&self) -> u32 {
-        self.0.load(Ordering::SeqCst)
-    }
 }
 
 /// What happened, in order.
@@ -130,6 +30,15 @@ impl Log {
 
     pub(crate) fn lines(&self) -> Vec<String> {
         self.0.lock().unwrap().clone()
+    }
+}
+
+/// Logs "dropped" when it is dropped.
+pub(crate) struct LogOnDrop(pub(crate) Log);
+
+impl Drop for LogOnDrop {
+    fn drop(&mut self) {
+        self.0.say("dropped");
     }
 }
 
@@ -184,7 +93,7 @@ pub(crate) enum BodyError {
     #[error("the body failed")]
     Failed,
     #[error(transparent)]
-    Lock(#[from] lock_runtime::LockError),
+    Lock(#[from] LockError),
 }
 
 /// The end of a body: as it is told.
@@ -216,4 +125,29 @@ where
         End::Panics => assert!(ended.unwrap_err().is_panic()),
         End::Cancelled => assert!(ended.unwrap_err().is_cancelled()),
     }
+}
+
+/// Calls a function under `fail`, `retry` and `skip`. Each call must fail without waiting and
+/// without running its body.
+pub(crate) async fn errors_under_every_policy(locks: &LockManager, key: &str) -> [LockError; 3] {
+    #[distributed_lock(key = key, on_conflict = "fail", manager = locks)]
+    async fn fails(locks: &LockManager, key: &str) -> Result<(), LockError> {
+        panic!("the body ran")
+    }
+    #[distributed_lock(key = key, on_conflict = "retry", wait = "60s", manager = locks)]
+    async fn retries(locks: &LockManager, key: &str) -> Result<(), LockError> {
+        panic!("the body ran")
+    }
+    #[distributed_lock(key = key, on_conflict = "skip", manager = locks)]
+    async fn skips(locks: &LockManager, key: &str) -> Result<(), LockError> {
+        panic!("the body ran")
+    }
+    let calls = async {
+        [
+            fails(locks, key).await,
+            retries(locks, key).await,
+            skips(locks, key).await,
+        ]
+    };
+    soon("three errors", calls).await.map(Result::unwrap_err)
 }

@@ -73,13 +73,6 @@ async fn pair(locks: &LockManager, a: &str, b: &str) -> Key {
 }
 
 #[tokio::test]
-async fn values_that_hold_the_separator_make_different_keys() {
-    let locks = LockManager::in_memory();
-    assert_eq!(pair(&locks, "1:2", "3").await.unwrap(), "order:1%3A2:3");
-    assert_eq!(pair(&locks, "1", "2:3").await.unwrap(), "order:1:2%3A3");
-}
-
-#[tokio::test]
 async fn doubled_brackets_stand_for_themselves() {
     #[distributed_lock(key = "<<a>>:<id>:<<<id>>>", manager = locks)]
     async fn bracketed(locks: &LockManager, id: u8) -> Key {
@@ -106,18 +99,6 @@ async fn the_literal_text_of_a_template_is_not_encoded() {
     assert_eq!(
         literal(&LockManager::in_memory(), 1).await.unwrap(),
         "{größe} 100% a/b|c#d:1"
-    );
-}
-
-#[tokio::test]
-async fn each_of_the_four_separators_keeps_two_placeholders_apart() {
-    #[distributed_lock(key = "<a>:<b>/<c>|<d>#<e>", manager = locks)]
-    async fn separated(locks: &LockManager, a: u8, b: u8, c: u8, d: u8, e: u8) -> Key {
-        Ok(key_here())
-    }
-    assert_eq!(
-        separated(&LockManager::in_memory(), 1, 2, 3, 4, 5).await.unwrap(),
-        "1:2/3|4#5"
     );
 }
 

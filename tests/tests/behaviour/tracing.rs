@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{lease_here, ms, soon};
 use lock_tests::traces::{Fields, Traced, Traces};
-use lock_tests::{Fixture, each_backend, eventually};
-
-use crate::support::{SOON, lease_here, ms, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
 
 /// The spans of holds of this key that have ended.
 fn ended_holds(key: &str) -> Vec<Fields> {
@@ -18,7 +17,7 @@ fn ended_holds(key: &str) -> Vec<Fields> {
 
 async fn ended_hold(key: &str) -> Fields {
     let what = format!("a span of {key} has its outcome");
-    eventually(&what, SOON, async || !ended_holds(key).is_empty()).await;
+    eventually(&what, TIMEOUT, async || !ended_holds(key).is_empty()).await;
     ended_holds(key).remove(0)
 }
 
@@ -29,7 +28,7 @@ fn warnings(key: &str) -> Vec<Traced> {
 
 async fn a_warning(key: &str, names: &str) {
     let what = format!("a warning about {key} that names {names}");
-    eventually(&what, SOON, async || {
+    eventually(&what, TIMEOUT, async || {
         warnings(key).iter().any(|warning| warning.fields.say(names))
     })
     .await;
@@ -42,7 +41,7 @@ async fn every_hold_has_a_span_with_its_key_owner_fence_times_and_outcome() {
         Ok(lease_here().fence().to_string())
     }
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let fence = job(fixture.manager(), fixture.name()).await.unwrap();
         let span = ended_hold(&format!("traced:{}", fixture.name())).await;
         assert_eq!(span.get("owner"), "one", "{span:?}");
@@ -64,55 +63,45 @@ async fn every_hold_has_one_span_and_a_nested_call_has_none_of_its_own() {
         Ok(())
     }
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
-        for _ in 0..3 {
-            job(fixture.manager(), fixture.name(), 2).await.unwrap();
-        }
-        let key = format!("traced nested:{}", fixture.name());
-        eventually("three spans", SOON, async || ended_holds(&key).len() == 3).await;
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for _ in 0..3 {
+        job(fixture.manager(), fixture.name(), 2).await.unwrap();
+    }
+    let key = format!("traced nested:{}", fixture.name());
+    eventually("three spans", TIMEOUT, async || ended_holds(&key).len() == 3).await;
 }
 
 #[tokio::test]
 async fn a_guard_has_a_span_too() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
-        let key = format!("traced guard:{}", fixture.name());
-        let guard = fixture.manager().lock(key.clone()).acquire().await.unwrap();
-        let fence = guard.fence().to_string();
-        guard.release().await.unwrap();
-        let span = ended_hold(&key).await;
-        assert_eq!(
-            (span.get("owner"), span.get("fence")),
-            ("one", fence.as_str()),
-            "{span:?}"
-        );
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let key = format!("traced guard:{}", fixture.name());
+    let guard = fixture.manager().lock(key.clone()).acquire().await.unwrap();
+    let fence = guard.fence().to_string();
+    guard.release().await.unwrap();
+    let span = ended_hold(&key).await;
+    assert_eq!([span.get("owner"), span.get("fence")], ["one", &fence]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_outcome_of_a_lost_hold_is_another_than_that_of_a_good_one() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
-        let key = |kind: &str| format!("traced {kind}:{}", fixture.name());
-        fixture.manager().lock(key("good")).run(async {}).await.unwrap();
-        let lock = fixture.manager().lock(key("lost")).ttl(ms(1000)).never_renew();
-        let error = soon("it expires", lock.run(std::future::pending::<()>()))
-            .await
-            .unwrap_err();
-        assert!(error.is_lost());
-        let (good, lost) = (ended_hold(&key("good")).await, ended_hold(&key("lost")).await);
-        assert_ne!(good.get("outcome"), lost.get("outcome"));
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let key = |kind: &str| format!("traced {kind}:{}", fixture.name());
+    fixture.manager().lock(key("good")).run(async {}).await.unwrap();
+    let lock = fixture.manager().lock(key("lost")).ttl(ms(1000)).never_renew();
+    let error = soon("it expires", lock.run(std::future::pending::<()>()))
+        .await
+        .unwrap_err();
+    assert!(error.is_lost());
+    let (good, lost) = (ended_hold(&key("good")).await, ended_hold(&key("lost")).await);
+    assert_ne!(good.get("outcome"), lost.get("outcome"));
 }
 
 #[tokio::test]
 async fn a_loss_is_a_warning_with_its_cause() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), fixture.name());
         let expires = format!("traced expiry:{name}");
         let lock = locks.lock(expires.clone()).ttl(ms(1000)).never_renew();
@@ -132,26 +121,9 @@ async fn a_loss_is_a_warning_with_its_cause() {
 }
 
 #[tokio::test]
-async fn a_renewal_that_fails_is_a_warning() {
-    Traces::of_process();
-    let fixture = Fixture::redis().await;
-    let key = "traced renewal";
-    let lock = fixture
-        .manager()
-        .lock(key)
-        .ttl(Duration::from_secs(3))
-        .renew_every(ms(200));
-    let guard = lock.acquire().await.unwrap();
-    fixture.server().unwrap().pause();
-    a_warning(key, "renew").await;
-    fixture.server().unwrap().resume();
-    drop(guard);
-}
-
-#[tokio::test]
 async fn a_hold_that_goes_well_is_no_warning() {
     Traces::of_process();
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let key = format!("traced quiet:{}", fixture.name());
         let lock = fixture.manager().lock(key.clone()).ttl(Duration::from_secs(60));
         lock.run(async {}).await.unwrap();

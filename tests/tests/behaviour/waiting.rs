@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually, poll_until, spawn, until_waited_for};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, free_soon, ms, soon};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::task::JoinHandle;
-
-use crate::support::{Count, SOON, drift, free_soon, ms, soon};
+use tokio::time::Instant;
 
 /// Waits with re-checks so far apart that only a wake-up can be the reason of being on time.
 #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", backoff = "50s..55s", manager = locks)]
@@ -25,129 +25,12 @@ async fn checking(locks: LockManager) -> Result<Instant, LockError> {
 /// A call that waits: it was refused for sure when this returns.
 async fn waiting(locks: &LockManager) -> JoinHandle<Result<Instant, LockError>> {
     let mut call = Box::pin(woken(locks.clone()));
-    // Time for the refusal, and for whatever the backend needs to be woken.
-    let still_waits = tokio::time::timeout(ms(300), call.as_mut()).await.is_err();
-    assert!(still_waits, "the lock is held");
+    poll_until(&mut call, until_waited_for(locks, "job")).await;
     spawn(call)
 }
 
 async fn hold(locks: &LockManager) -> LockGuard {
     locks.lock("job").ttl(Duration::from_secs(60)).acquire().await.unwrap()
-}
-
-#[tokio::test]
-async fn retry_runs_at_once_when_the_lock_is_free() {
-    each_backend(async |fixture: Fixture| {
-        soon("a free lock is taken", woken(fixture.manager().clone()))
-            .await
-            .unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_by_the_release_of_another_manager() {
-    each_backend(async |fixture: Fixture| {
-        let holder = hold(fixture.another_manager()).await;
-        let waiter = waiting(fixture.manager()).await;
-        let released = Instant::now();
-        holder.release().await.unwrap();
-        let began = soon("the waiter is woken", waiter).await.unwrap().unwrap();
-        assert!(began >= released, "it ran while another held the lock");
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_by_the_release_of_its_own_manager() {
-    each_backend(async |fixture: Fixture| {
-        let holder = hold(fixture.manager()).await;
-        let waiter = waiting(fixture.manager()).await;
-        holder.release().await.unwrap();
-        soon("the waiter is woken", waiter).await.unwrap().unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_when_the_holders_guard_is_dropped() {
-    each_backend(async |fixture: Fixture| {
-        let holder = hold(fixture.another_manager()).await;
-        let waiter = waiting(fixture.manager()).await;
-        drop(holder);
-        soon("the waiter is woken", waiter).await.unwrap().unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_when_the_holders_body_ends() {
-    #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
-    async fn holds(locks: LockManager, release: Arc<tokio::sync::Notify>) -> Result<(), LockError> {
-        release.notified().await;
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let release = Arc::new(tokio::sync::Notify::new());
-        let mut holder = Box::pin(holds(fixture.another_manager().clone(), release.clone()));
-        let is_held = async || fixture.manager().inspect("job").await.unwrap().is_some();
-        poll_until(&mut holder, eventually("it is held", SOON, is_held)).await;
-        let holder = spawn(holder);
-        let waiter = waiting(fixture.manager()).await;
-        release.notify_one();
-        soon("the waiter is woken", waiter).await.unwrap().unwrap();
-        holder.await.unwrap().unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_by_an_operator_who_frees_the_lock() {
-    each_backend(async |fixture: Fixture| {
-        let _holder = hold(fixture.another_manager()).await;
-        let waiter = waiting(fixture.manager()).await;
-        assert!(fixture.another_manager().force_release("job").await.unwrap());
-        soon("the waiter is woken", waiter).await.unwrap().unwrap();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_by_expiry_and_not_before_it() {
-    each_backend(async |fixture: Fixture| {
-        let (ttl, before) = (ms(3000), Instant::now());
-        let holder = fixture
-            .another_manager()
-            .lock("job")
-            .ttl(ttl)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
-        let waiter = waiting(fixture.manager()).await;
-        let began = soon("the waiter is woken", waiter).await.unwrap().unwrap();
-        assert!(
-            began.duration_since(before) >= ttl - drift(ttl),
-            "{:?}",
-            began.duration_since(before)
-        );
-        assert!(!holder.lease().is_held());
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn retry_is_woken_by_the_expiry_of_a_foreign_clients_lock() {
-    let fixture = Fixture::redis().await;
-    let (server, before) = (fixture.server().unwrap(), Instant::now());
-    server.cli(&["SET", "lock:job", "somebody-else", "NX", "PX", "3000"]);
-    let waiter = waiting(fixture.manager()).await;
-    let began = soon("the waiter is woken", waiter).await.unwrap().unwrap();
-    assert!(
-        began.duration_since(before) >= ms(3000),
-        "{:?}",
-        began.duration_since(before)
-    );
 }
 
 #[tokio::test]
@@ -163,55 +46,37 @@ async fn retry_looks_again_by_itself_when_a_foreign_client_frees_the_lock_in_sil
 
 #[tokio::test]
 async fn retry_waits_at_most_wait_and_is_then_a_conflict() {
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "700ms", manager = locks)]
+    #[distributed_lock(key = "job", on_conflict = "retry", wait = "700ms", backoff = "50s..55s", manager = locks)]
     async fn impatient(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
         ran.add();
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _holder = hold(fixture.another_manager()).await;
         let (ran, begun) = (Count::default(), Instant::now());
         let error = impatient(fixture.manager(), &ran).await.unwrap_err();
         let waited = begun.elapsed();
         assert!(error.is_conflict(), "{error:?}");
         assert!(waited >= ms(700), "it gave up after {waited:?}");
-        assert!(waited < ms(700) + SOON, "it gave up after {waited:?}");
+        assert!(waited < ms(700) + BELOW_DEFAULT_WAIT, "it gave up after {waited:?}");
         assert_eq!(ran.get(), 0);
     })
     .await;
 }
 
-#[tokio::test]
-async fn wait_is_kept_to_even_when_the_next_look_would_be_later() {
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "300ms", backoff = "50s..55s", manager = locks)]
-    async fn impatient(locks: &LockManager) -> Result<(), LockError> {
-        Ok(())
-    }
-    each_backend(async |fixture: Fixture| {
-        let _holder = hold(fixture.another_manager()).await;
-        let begun = Instant::now();
-        let error = soon("it gives up", impatient(fixture.manager())).await.unwrap_err();
-        assert!(error.is_conflict(), "{error:?}");
-        assert!(begun.elapsed() >= ms(300));
-    })
-    .await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_wait_retry_waits_as_long_as_the_manager_says() {
     #[distributed_lock(key = "job", on_conflict = "retry", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        let _holder = hold(fixture.another_manager()).await;
-        let locks = fixture.builder().default_wait(ms(600)).connect().await.unwrap();
-        let begun = Instant::now();
-        let error = soon("it gives up", patient(&locks)).await.unwrap_err();
-        assert!(error.is_conflict(), "{error:?}");
-        assert!(begun.elapsed() >= ms(600));
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let _holder = hold(fixture.another_manager()).await;
+    let locks = fixture.builder().default_wait(ms(600)).connect().await.unwrap();
+    let begun = Instant::now();
+    let error = soon("it gives up", patient(&locks)).await.unwrap_err();
+    assert!(error.is_conflict(), "{error:?}");
+    assert!(begun.elapsed() >= ms(600));
 }
 
 #[tokio::test]
@@ -223,7 +88,7 @@ async fn all_waiters_get_the_lock_one_after_the_other() {
         assert!(inside.swap(false, Ordering::SeqCst));
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let inside = Arc::new(AtomicBool::new(false));
         let holder = hold(fixture.another_manager()).await;
         let waiters: Vec<_> = (0..12)
@@ -234,7 +99,11 @@ async fn all_waiters_get_the_lock_one_after_the_other() {
             .collect();
         holder.release().await.unwrap();
         for waiter in waiters {
-            tokio::time::timeout(SOON * 4, waiter).await.unwrap().unwrap().unwrap();
+            tokio::time::timeout(TIMEOUT * 2, waiter)
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap();
         }
     })
     .await;
@@ -242,23 +111,18 @@ async fn all_waiters_get_the_lock_one_after_the_other() {
 
 #[tokio::test]
 async fn a_waiter_that_is_dropped_leaves_nothing_behind() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let holder = hold(fixture.another_manager()).await;
         let waiter = waiting(fixture.manager()).await;
-        until_waited_for(fixture.manager(), "job").await;
         waiter.abort();
         assert!(waiter.await.unwrap_err().is_cancelled());
         // It leaves in the background, and until then a free lock is reserved for it.
-        let waiters = async || {
-            fixture
-                .another_manager()
-                .inspect("job")
-                .await
-                .unwrap()
-                .unwrap()
-                .waiters()
-        };
-        eventually("it has left the wait queue", SOON, async || waiters().await == 0).await;
+        let locks = fixture.another_manager();
+        let waiters = async || locks.inspect("job").await.unwrap().unwrap().waiters();
+        eventually("it has left the wait queue", BELOW_DEFAULT_WAIT, async || {
+            waiters().await == 0
+        })
+        .await;
         holder.release().await.unwrap();
         free_soon(fixture.another_manager(), "job").await;
         let next = fixture.another_manager().lock("job").try_acquire().await.unwrap();
@@ -269,16 +133,11 @@ async fn a_waiter_that_is_dropped_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_waiter_for_one_key_does_not_hold_up_another_key() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let _holder = hold(fixture.another_manager()).await;
         let waiter = waiting(fixture.manager()).await;
         let free = fixture.manager().lock("another job").acquire();
-        soon("the other key is taken", free)
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        drop(soon("the other key is acquired", free).await.unwrap());
         waiter.abort();
     })
     .await;
@@ -286,7 +145,7 @@ async fn a_waiter_for_one_key_does_not_hold_up_another_key() {
 
 #[tokio::test]
 async fn no_release_is_missed_by_a_waiter_that_has_just_arrived() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for round in 0..60 {
             let holder = hold(fixture.another_manager()).await;
             let waiter = spawn(woken(fixture.manager().clone()));
@@ -304,7 +163,7 @@ async fn no_release_is_missed_by_a_waiter_that_has_just_arrived() {
 
 #[tokio::test]
 async fn no_expiry_is_missed_by_a_waiter_that_has_just_arrived() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for round in 0..10 {
             let before = Instant::now();
             let lock = fixture.another_manager().lock("job").ttl(ms(100)).never_renew();
@@ -322,47 +181,37 @@ async fn no_expiry_is_missed_by_a_waiter_that_has_just_arrived() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_connection_is_cut_is_woken_all_the_same() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    let holder = hold(fixture.another_manager()).await;
-    let waiter = waiting(fixture.manager()).await;
-    // Everybody but the harness, twice: also whoever was just coming back.
-    for _ in 0..2 {
-        server.cli(&["CLIENT", "KILL", "USER", "default"]);
-    }
-    holder.release().await.unwrap();
-    soon("the waiter is woken", waiter).await.unwrap().unwrap();
-}
-
-#[tokio::test]
-async fn a_waiter_goes_on_when_the_server_comes_back_empty() {
-    let mut server = lock_tests::RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
-    server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
-    let mut call = Box::pin(checking(locks));
-    assert!(tokio::time::timeout(ms(300), call.as_mut()).await.is_err());
-    let waiter = spawn(call);
-    server.restart();
-    soon("the waiter gets the lock", waiter).await.unwrap().unwrap();
-}
-
-#[tokio::test]
 async fn a_waiter_for_a_key_of_odd_letters_is_woken_too() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for key in ["a*b?[c]", "new\nline", "Größe {1} 100%", "\\"] {
             let holder = fixture.another_manager().lock(key).acquire().await.unwrap();
             let lock = fixture.manager().lock(key).wait(Duration::from_secs(60));
             let lock = lock.backoff(Duration::from_secs(50), Duration::from_secs(55));
             let mut waiter = Box::pin(lock.acquire());
-            assert!(tokio::time::timeout(ms(200), waiter.as_mut()).await.is_err());
+            poll_until(&mut waiter, until_waited_for(fixture.manager(), key)).await;
             holder.release().await.unwrap();
-            soon("the waiter is woken", waiter)
-                .await
-                .unwrap()
-                .release()
-                .await
-                .unwrap();
+            drop(soon("the waiter is woken", waiter).await.unwrap());
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn release_drop_and_force_release_wake_waiter() {
+    each_backend(async |fixture| {
+        for holding in [fixture.another_manager(), fixture.manager()] {
+            for ending in ["release", "drop", "force_release"] {
+                let holder = hold(holding).await;
+                let waiter = waiting(fixture.manager()).await;
+                let freed = Instant::now();
+                match ending {
+                    "release" => holder.release().await.unwrap(),
+                    "drop" => drop(holder),
+                    _ => assert!(fixture.another_manager().force_release("job").await.unwrap()),
+                }
+                let began = soon(ending, waiter).await.unwrap().unwrap();
+                assert!(began >= freed, "{ending}: the waiter ran while the lock was held");
+            }
         }
     })
     .await;

@@ -1,14 +1,17 @@
-//! `connect` fails within 5 s, names the wrong part of the URL, and never shows the password.
+//! `connect` uses every part of the URL. Its errors arrive within 5 s, name the cause, and never
+//! show the password.
 
 use std::error::Error as _;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
+use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, Tls};
+use lock_tests::common::runtime;
 use lock_tests::server::unused_port;
 use lock_tests::{Authority, RedisServer, within};
 
-use crate::support::ANSWER;
+use crate::support::{ANSWER, works};
 
 /// A password that no message may show.
 const SECRET: &str = "correct-horse";
@@ -43,46 +46,6 @@ fn with_password() -> RedisServer {
     })
 }
 
-/// The manager can take and release a lock.
-async fn works(manager: &LockManager) {
-    manager.lock("job").acquire().await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_port_that_nobody_listens_on_is_named() {
-    let address = format!("127.0.0.1:{}", unused_port());
-    let error = refused(&format!("redis://{address}")).await;
-    names(&error, &address);
-    assert!(error.is_unavailable(), "{error:?}");
-}
-
-#[tokio::test]
-async fn a_server_that_hangs_is_named() {
-    let server = RedisServer::start();
-    server.pause();
-    let error = refused(&server.url()).await;
-    names(&error, &format!("127.0.0.1:{}", server.port()));
-    assert!(error.is_unavailable(), "{error:?}");
-}
-
-#[tokio::test]
-async fn a_hung_server_on_a_unix_socket_is_named() {
-    let server = RedisServer::start();
-    server.pause();
-    let error = refused(&server.unix_url()).await;
-    names(&error, &server.socket().display().to_string());
-    assert!(error.is_unavailable(), "{error:?}");
-}
-
-#[tokio::test]
-async fn a_listener_that_never_accepts_is_named() {
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = silent.local_addr().unwrap().to_string();
-    let error = refused(&format!("redis://{address}")).await;
-    names(&error, &address);
-    assert!(error.is_unavailable(), "{error:?}");
-}
-
 #[tokio::test]
 async fn a_server_that_is_no_redis_is_named() {
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -106,33 +69,6 @@ async fn a_host_that_cannot_be_resolved_is_named() {
 }
 
 #[tokio::test]
-async fn a_url_without_a_scheme_is_invalid() {
-    let error = refused("127.0.0.1:6379").await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    names(&error, "redis://");
-}
-
-#[tokio::test]
-async fn an_empty_url_is_invalid() {
-    let error = refused("").await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-}
-
-#[tokio::test]
-async fn an_unknown_scheme_is_named() {
-    let error = refused(&format!("http://user:{SECRET}@127.0.0.1:6379")).await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    names(&error, "http");
-}
-
-#[tokio::test]
-async fn a_port_that_is_no_port_is_named() {
-    let error = refused(&format!("redis://user:{SECRET}@127.0.0.1:99999")).await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    names(&error, "port");
-}
-
-#[tokio::test]
 async fn a_host_that_is_no_host_is_named() {
     names(
         &refused(&format!("redis://user:{SECRET}@127.0.0.256:6379")).await,
@@ -141,55 +77,10 @@ async fn a_host_that_is_no_host_is_named() {
 }
 
 #[tokio::test]
-async fn a_database_that_is_no_number_is_named() {
-    let error = refused(&format!("redis://user:{SECRET}@127.0.0.1:6379/orders")).await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    names(&error, "database");
-}
-
-#[tokio::test]
 async fn a_database_that_the_server_does_not_have_is_named() {
     let server = RedisServer::start();
     let error = refused(&server.url_with("", "/99")).await;
     names(&error, "database");
-}
-
-#[tokio::test]
-async fn a_missing_password_is_named() {
-    let server = with_password();
-    names(&refused(&server.url()).await, "password");
-}
-
-#[tokio::test]
-async fn a_missing_password_on_a_unix_socket_is_named() {
-    let server = with_password();
-    names(&refused(&server.unix_url()).await, "password");
-}
-
-#[tokio::test]
-async fn a_wrong_password_is_named_and_not_shown() {
-    let server = RedisServer::start_with(|config| {
-        config.set("requirepass", "another");
-    });
-    names(&refused(&server.url_with(&format!(":{SECRET}@"), "")).await, "password");
-}
-
-#[tokio::test]
-async fn a_wrong_password_on_a_unix_socket_is_named_and_not_shown() {
-    let server = RedisServer::start_with(|config| {
-        config.set("requirepass", "another");
-    });
-    let url = format!("{}?pass={SECRET}", server.unix_url());
-    names(&refused(&url).await, "password");
-}
-
-#[tokio::test]
-async fn an_unknown_user_is_named() {
-    let server = RedisServer::start();
-    names(
-        &refused(&server.url_with(&format!("nobody:{SECRET}@"), "")).await,
-        "user",
-    );
 }
 
 #[tokio::test]
@@ -201,52 +92,6 @@ async fn a_password_that_the_server_does_not_ask_for_is_named_or_accepted() {
         Ok(manager) => works(&manager).await,
         Err(error) => names(&error, "if the server has no password, leave it out"),
     }
-}
-
-#[tokio::test]
-async fn a_socket_that_is_not_there_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("nothing.sock");
-    names(
-        &refused(&format!("unix://{}", path.display())).await,
-        &path.display().to_string(),
-    );
-}
-
-#[tokio::test]
-async fn a_socket_that_is_a_plain_file_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("plain");
-    std::fs::write(&path, "").unwrap();
-    names(
-        &refused(&format!("unix://{}", path.display())).await,
-        &path.display().to_string(),
-    );
-}
-
-#[tokio::test]
-async fn a_unix_url_without_a_path_is_invalid() {
-    let error = refused("unix://").await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    names(&error, "path");
-}
-
-#[tokio::test]
-async fn the_password_of_the_url_is_used() {
-    let server = with_password();
-    let manager = LockManager::connect(&server.url_with(&format!(":{SECRET}@"), ""))
-        .await
-        .unwrap();
-    works(&manager).await;
-}
-
-#[tokio::test]
-async fn a_percent_encoded_password_is_decoded() {
-    let server = RedisServer::start_with(|config| {
-        config.set("requirepass", "p@ss/w:rd%");
-    });
-    let url = server.url_with(":p%40ss%2Fw%3Ard%25@", "");
-    works(&LockManager::connect(&url).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -349,14 +194,10 @@ async fn a_user_who_may_not_write_gets_an_error_that_says_so() {
 
 #[test]
 fn a_builder_without_a_url_says_so() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let error = runtime.block_on(LockManager::builder().connect()).unwrap_err();
+    let error = runtime().block_on(LockManager::builder().connect()).unwrap_err();
     let wrong = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
     assert!(wrong, "{error:?}");
-    names(&error, "url");
+    names(&error, ".url(");
 }
 
 #[tokio::test]
@@ -458,5 +299,119 @@ async fn a_server_that_has_reached_maxclients_is_named_as_a_cause() {
     for _ in 0..20 {
         let error = LockManager::connect(server.url()).await.unwrap_err();
         assert!(error.to_string().contains("`maxclients`"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_url_of_several_servers_where_none_is_running_is_unavailable() {
+    for url in [
+        "redis+sentinel://127.0.0.1:1,127.0.0.1:2/service",
+        "redis+cluster://127.0.0.1:1,127.0.0.1:2",
+        "redlock://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3",
+    ] {
+        let error = refused(url).await;
+        assert!(error.is_unavailable(), "{url}: {error:?}");
+        assert!(error.to_string().contains("is it running"), "{url}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_scheme_is_answered_with_the_known_ones() {
+    let text = refused("memcached://127.0.0.1").await.to_string();
+    for scheme in [
+        "memory://",
+        "redis://",
+        "rediss://",
+        "unix://",
+        "redis+sentinel://",
+        "redis+cluster://",
+        "redlock://",
+    ] {
+        assert!(text.contains(scheme), "it names {scheme}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_url_error_names_wrong_part() {
+    for (url, part) in [
+        ("", "scheme"),
+        ("nonsense", "scheme"),
+        ("127.0.0.1:6379", "scheme"),
+        ("127.0.0.1:6379", "redis://"),
+        ("mysql://127.0.0.1", "scheme"),
+        ("http://user:SECRET@127.0.0.1:6379", "http"),
+        ("redis://", "host"),
+        ("redis://user:SECRET@127.0.0.1:99999", "port"),
+        ("redis://127.0.0.1:port", "port"),
+        ("redis://user:SECRET@127.0.0.1:6379/orders", "database"),
+        ("redis://127.0.0.1:6379/-1", "database"),
+        ("unix://", "path"),
+        ("redis+sentinel://127.0.0.1:1,127.0.0.1:2", "service"),
+        ("redis+sentinel://127.0.0.1:1,,127.0.0.1:2/service", "host"),
+        ("redis+sentinel://127.0.0.1:1/service/two", "database"),
+        ("redis+sentinel://127.0.0.1:1/service?user=x", "query"),
+        ("redis+cluster://127.0.0.1:1,127.0.0.1:port", "port"),
+        ("redis+cluster://127.0.0.1:1,127.0.0.1:2/1", "database"),
+        ("redlock://127.0.0.1:1", "host"),
+        ("redlock://127.0.0.1:1,127.0.0.1:2,127.0.0.1:1", "host and port"),
+    ] {
+        let error = refused(&url.replace("SECRET", SECRET)).await;
+        assert!(matches!(error, LockError::InvalidUrl { .. }), "{url}: {error:?}");
+        names(&error, part);
+    }
+}
+
+#[tokio::test]
+async fn unreachable_server_is_unavailable_and_error_names_address() {
+    let hung = RedisServer::start();
+    hung.pause();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("file");
+    std::fs::write(&file, "").unwrap();
+    let cases = [
+        (format!("redis://:{SECRET}@"), format!("127.0.0.1:{}", unused_port())),
+        ("redis://".into(), format!("127.0.0.1:{}", hung.port())),
+        ("redis://".into(), silent.local_addr().unwrap().to_string()),
+        ("rediss://".into(), silent.local_addr().unwrap().to_string()),
+        ("unix://".into(), hung.socket().display().to_string()),
+        ("unix://".into(), folder.path().join("missing").display().to_string()),
+        ("unix://".into(), file.display().to_string()),
+    ];
+    join_all(cases.map(async |(scheme, address)| {
+        let error = refused(&format!("{scheme}{address}")).await;
+        assert!(error.is_unavailable(), "{scheme}{address}: {error:?}");
+        names(&error, &address);
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn rejected_login_error_mentions_password_without_showing_it() {
+    let server = RedisServer::start_with(|config| {
+        config.set("requirepass", "another");
+    });
+    let unknown_user = server.url_with(&format!("nobody:{SECRET}@"), "");
+    names(&refused(&unknown_user).await, "user");
+    for url in [
+        server.url(),
+        server.unix_url(),
+        server.url_with(&format!(":{SECRET}@"), ""),
+        format!("{}?pass={SECRET}", server.unix_url()),
+        unknown_user,
+    ] {
+        names(&refused(&url).await, "password");
+    }
+}
+
+#[tokio::test]
+async fn url_password_is_percent_decoded_and_used() {
+    let server = RedisServer::start_with(|config| {
+        config.set("requirepass", "p@ss/w:rd%");
+    });
+    server.user("locker", "p@ss/w:rd%", &["~*", "&*", "+@all"]);
+    for user in ["", "default", "locker"] {
+        let url = server.url_with(&format!("{user}:p%40ss%2Fw%3Ard%25@"), "");
+        works(&LockManager::connect(url).await.unwrap()).await;
     }
 }

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LockManagerBuilder};
-use lock_tests::{ClusterGroup, RedisServer, eventually, spawn, within};
+use lock_tests::common::LONG;
+use lock_tests::{ClusterGroup, RedisServer, TIMEOUT, eventually, spawn, within};
 
 use crate::connect::sentinel;
-use crate::support::{ANSWER, LATE, LONG};
+use crate::support::{ANSWER, works};
 
 /// A place where a password is kept that changes.
 #[derive(Clone)]
@@ -50,16 +51,6 @@ fn protect(server: &RedisServer, password: &str) {
     }
 }
 
-async fn works(manager: &LockManager) {
-    let acquired = within(ANSWER, "acquire", manager.lock("job").try_acquire()).await;
-    acquired
-        .unwrap()
-        .expect("nobody else wants it")
-        .release()
-        .await
-        .unwrap();
-}
-
 #[tokio::test]
 async fn a_password_that_changed_on_the_server_costs_no_call() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
@@ -82,7 +73,7 @@ async fn a_call_waits_for_a_password_that_is_known_a_moment_later() {
     protect(&server, "second");
     let asked = vault.asked();
     let change = async {
-        eventually("the old password was fetched", LATE, async || vault.asked() > asked).await;
+        eventually("the old password was fetched", TIMEOUT, async || vault.asked() > asked).await;
         vault.change("second");
     };
     tokio::join!(works(&manager), change);
@@ -95,9 +86,8 @@ async fn a_waiter_is_notified_of_a_release_over_a_connection_with_the_credential
     let [holder, waiter] = [(); 2].map(|()| vault.builder(&server.url()));
     let (holder, waiter) = (holder.connect().await.unwrap(), waiter.connect().await.unwrap());
     let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
-    let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
-    let waiting = spawn(waiter.lock("job").wait(LONG).backoff(min, max).acquire());
-    eventually("somebody listens", LATE, async || {
+    let waiting = spawn(waiter.lock("job").wait(LONG).backoff(LONG, LONG).acquire());
+    eventually("somebody listens", TIMEOUT, async || {
         server.cli(&["PUBSUB", "CHANNELS"]).contains("distributed-lock")
     })
     .await;
@@ -175,16 +165,8 @@ async fn credentials_that_stay_wrong_are_named_and_not_shown() {
 async fn credentials_beside_a_password_in_the_url_are_refused() {
     let builder = Vault::new("first").builder("redis://:second@127.0.0.1:1");
     let error = builder.connect().await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::InvalidOption {
-                option: "credentials",
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    let is_named = matches!(error, LockError::InvalidOption { option, .. } if option == "credentials");
+    assert!(is_named, "{error:?}");
 }
 
 #[tokio::test]
@@ -193,14 +175,8 @@ async fn a_server_that_has_only_a_password_takes_credentials_without_a_user() {
         config.set("requirepass", "secret");
     });
     let builder = LockManager::builder().url(server.url());
-    works(
-        &builder
-            .credentials(async || Ok(("", "secret")))
-            .connect()
-            .await
-            .unwrap(),
-    )
-    .await;
+    let builder = builder.credentials(async || Ok(("", "secret")));
+    works(&builder.connect().await.unwrap()).await;
 }
 
 #[tokio::test]

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{ClusterGroup, Fixture, Proxy, Topology, eventually, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{ClusterGroup, Fixture, Proxy, SOON, TIMEOUT, Topology, eventually, within};
 use tokio::time::sleep;
 
-use crate::support::*;
+use crate::support::{ANSWER, behind_proxy, read_only, redis};
 
 async fn try_lock(locks: &LockManager, key: &str) -> Result<(), LockError> {
     let guard = locks.lock(key).try_acquire().await?;
@@ -26,7 +27,7 @@ fn until_open(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
     // Read the clock before the future is first polled: among many callers, the last one is polled
     // well after the outage began.
     let began = Instant::now();
-    within(LATE * 2, "a call that is not sent", async move {
+    within(TIMEOUT * 2, "a call that is not sent", async move {
         // The ttl is short, because the release after a lost reply is retried for one ttl.
         let call = async || locks.lock(key).ttl(SOON).try_acquire().await.unwrap_err().to_string();
         while !call().await.contains("so this one was not sent") {}
@@ -44,7 +45,7 @@ fn freeze(proxy: &Proxy, freeze: bool) {
 }
 
 async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
-    let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+    let fixture = Fixture::remote(topology, ms(40)).await;
     let locks = fixture.manager();
     let set_outage = |is_down| fixture.proxies().iter().for_each(|proxy| set_outage(proxy, is_down));
     set_outage(true);
@@ -58,23 +59,15 @@ async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
         assert!(once.now_or_never().unwrap().unwrap_err().is_unavailable());
     }
     // A call that may wait is still sent, and gets its lock after the outage.
-    let (waiting, ()) = tokio::join!(locks.lock("waits").wait(LATE).acquire(), async { set_outage(false) });
+    let (waiting, ()) = tokio::join!(locks.lock("waits").wait(TIMEOUT).acquire(), async { set_outage(false) });
     waiting.unwrap().release().await.unwrap();
     try_lock(locks, "after").await.unwrap();
 }
 
 #[tokio::test]
 async fn after_five_seconds_of_refused_connections_calls_fail_without_a_request() {
-    join_all(
-        [
-            Topology::Redis,
-            Topology::Cluster,
-            Topology::Redlock,
-            Topology::Postgres,
-        ]
-        .map(|at| outage(at, refuse)),
-    )
-    .await;
+    use Topology::{Cluster, Postgres, Redis, Redlock};
+    join_all([Redis, Cluster, Redlock, Postgres].map(|at| outage(at, refuse))).await;
 }
 
 #[tokio::test]
@@ -85,7 +78,7 @@ async fn after_five_seconds_without_a_reply_calls_fail_without_a_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_callers_cause_no_more_probes_than_one_and_all_get_their_locks_after_the_outage() {
     for topology in [Topology::Redis, Topology::Postgres] {
-        let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+        let fixture = Fixture::remote(topology, ms(40)).await;
         let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
         let keys: Vec<_> = (0..1_000).map(|key| key.to_string()).collect();
         let began = Instant::now();
@@ -93,7 +86,7 @@ async fn a_thousand_callers_cause_no_more_probes_than_one_and_all_get_their_lock
         join_all(keys.iter().map(|key| until_open(locks, key))).await;
 
         proxy.thaw();
-        let call = async |key: &String| locks.lock(key.as_str()).wait(LATE).run(async {}).await;
+        let call = async |key: &String| locks.lock(key.as_str()).wait(TIMEOUT).run(async {}).await;
         for call in join_all(keys.iter().map(call)).await {
             call.unwrap();
         }
@@ -111,7 +104,7 @@ async fn a_probe_ends_the_failures_only_when_the_server_accepts_writes_again() {
     until_open(&locks, "cache").await;
     for _ in 0..20 {
         assert!(fails_fast(&locks));
-        sleep(Duration::from_millis(50)).await;
+        sleep(ms(50)).await;
     }
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     eventually("calls work again", ANSWER, async || {
@@ -125,7 +118,7 @@ async fn probes_stop_when_calls_stop_and_the_next_call_is_sent() {
     let (_server, proxy, locks) = behind_proxy().await;
     refuse(&proxy, true);
     until_open(&locks, "cache").await;
-    eventually("no more connections", LATE, async || {
+    eventually("no more connections", TIMEOUT, async || {
         let before = proxy.refused();
         sleep(Duration::from_secs(2)).await;
         proxy.refused() == before

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, eventually, spawn};
-
-use crate::support::{LATE, LONG, SOON};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn};
 
 /// How long the network flaps.
 const FLAPPING: Duration = Duration::from_secs(4);
@@ -21,7 +20,7 @@ async fn holds(manager: LockManager, number: usize, end: Arc<AtomicBool>, inside
         key = (key + 1) % KEYS;
         let body = async {
             assert_eq!(inside[key].fetch_add(1, Ordering::SeqCst), 0, "two are inside");
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(ms(1)).await;
             inside[key].fetch_sub(1, Ordering::SeqCst);
         };
         match manager.lock(format!("job:{key}")).ttl(LONG).wait(SOON).run(body).await {
@@ -48,11 +47,11 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
         .collect();
     let start = Instant::now();
     let mut round = 0;
-    eventually("the network flapped for a while", FLAPPING + LATE, async || {
+    eventually("the network flapped for a while", FLAPPING + TIMEOUT, async || {
         round += 1;
         flap(&proxy, round);
         // The rhythm of the fault, not a wait for anything.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(ms(20)).await;
         start.elapsed() > FLAPPING
     })
     .await;
@@ -62,14 +61,10 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
     for task in tasks {
         held.push(task.await.unwrap());
     }
-    println!(
-        "holds of each task: {held:?}, {} connections, {} lost replies",
-        proxy.connections(),
-        proxy.lost_replies()
-    );
+
     // With a ttl of ten minutes, one orphan would have stopped them all.
     assert!(held.iter().sum::<u32>() > 10, "{held:?}");
-    eventually("all are free", LATE, async || {
+    eventually("all are free", TIMEOUT, async || {
         server.cli(&["KEYS", "lock:job:*"]).is_empty()
     })
     .await;

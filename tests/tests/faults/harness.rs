@@ -5,10 +5,11 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use lock_tests::process::{self, Owned};
-use lock_tests::{DropPoint, Proxy, RedisServer, at_rate, drop_at, drop_at_each_await, eventually_blocking};
-
-use crate::support::LATE;
+use lock_tests::common::ms;
+use lock_tests::process::Owned;
+use lock_tests::{
+    DropPoint, Proxy, RedisServer, TIMEOUT, at_rate, drop_at, drop_at_each_await, eventually_blocking, process,
+};
 
 /// A plain client through the proxy, which waits two seconds for a reply.
 fn client(proxy: &Proxy) -> redis::Connection {
@@ -59,9 +60,9 @@ fn a_child_process_dies_with_the_process_that_started_it() {
     std::io::BufRead::read_line(&mut output, &mut pid).unwrap();
     let status = format!("/proc/{}/comm", pid.trim());
     let runs = || std::fs::read_to_string(&status).is_ok_and(|name| name.trim() == "sleep");
-    eventually_blocking("the grandchild runs", LATE, runs);
+    eventually_blocking("the grandchild runs", TIMEOUT, runs);
     shell.kill();
-    eventually_blocking("the grandchild is gone", LATE, || !runs());
+    eventually_blocking("the grandchild is gone", TIMEOUT, || !runs());
 }
 
 #[test]
@@ -70,17 +71,9 @@ fn the_proxy_loses_the_reply_and_not_the_request() {
     let proxy = Proxy::to(&server);
     let mut client = client(&proxy);
     proxy.lose_reply_to("mine");
-    redis::cmd("SET")
-        .arg("other")
-        .arg("1")
-        .query::<()>(&mut client)
-        .unwrap();
+    redis::Cmd::set("other", 1).exec(&mut client).unwrap();
     assert_eq!(proxy.lost_replies(), 0);
-    redis::cmd("SET")
-        .arg("mine")
-        .arg("1")
-        .query::<()>(&mut client)
-        .unwrap_err();
+    redis::Cmd::set("mine", 1).exec(&mut client).unwrap_err();
     assert_eq!(proxy.lost_replies(), 1);
     assert_eq!(server.get("mine").as_deref(), Some("1"));
 }
@@ -92,14 +85,10 @@ fn the_frozen_proxy_holds_back_and_loses_nothing() {
     let mut client = client(&proxy);
     redis::cmd("PING").query::<()>(&mut client).unwrap();
     proxy.freeze();
-    redis::cmd("SET")
-        .arg("mine")
-        .arg("1")
-        .query::<()>(&mut client)
-        .unwrap_err();
+    redis::Cmd::set("mine", 1).exec(&mut client).unwrap_err();
     assert!(!server.exists("mine"));
     proxy.thaw();
-    eventually_blocking("the request arrives", LATE, || server.exists("mine"));
+    eventually_blocking("the request arrives", TIMEOUT, || server.exists("mine"));
 }
 
 /// Both ends of a connection through a proxy.
@@ -140,7 +129,7 @@ async fn calls_arrive_at_their_rate_although_earlier_ones_have_not_ended() {
     let calls = at_rate(100, 4, async |_| {
         let arrived = start.elapsed().as_millis();
         let _busy = server.lock().await;
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(ms(50)).await;
         arrived
     });
     let calls: Vec<_> = calls
@@ -170,11 +159,10 @@ async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
 
 #[tokio::test(start_paused = true)]
 async fn in_a_burst_a_call_is_dropped_at_its_own_wake_up() {
-    let calls = at_rate(100, 10, |_| drop_at(DropPoint::Woken(1), tokio::time::sleep(LATE))).await;
-    assert!(
-        calls.iter().all(|call| call.output.is_none() && call.latency == LATE),
-        "{calls:?}"
-    );
+    let calls = at_rate(100, 10, |_| drop_at(DropPoint::Woken(1), tokio::time::sleep(TIMEOUT))).await;
+    for call in calls {
+        assert_eq!((call.output, call.latency), (None, TIMEOUT));
+    }
 }
 
 #[test]

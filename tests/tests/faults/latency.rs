@@ -1,15 +1,21 @@
-//! A network with 50 ms of latency.
+//! Round trips, deadlines and schedules on a network with latency.
 
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, eventually, spawn, until_renewed};
+use lock_runtime::{LockError, LockManager};
+use lock_tests::common::{LONG, drift, ms, soon};
+use lock_tests::{
+    Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, each_topology, eventually, spawn, until_renewed,
+    until_waited_for, within,
+};
 
-use crate::support::{LATE, LONG};
+const TTL: Duration = Duration::from_secs(60);
 
 async fn far_away() -> (RedisServer, Proxy, LockManager) {
     let server = RedisServer::start();
-    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(50));
+    let proxy = Proxy::with_rtt(server.port(), ms(50));
     let manager = LockManager::connect(proxy.url()).await.unwrap();
     let guard = manager.lock("warm-up").acquire().await.unwrap();
     guard.release().await.unwrap();
@@ -17,16 +23,10 @@ async fn far_away() -> (RedisServer, Proxy, LockManager) {
 }
 
 #[tokio::test]
-async fn an_acquire_is_one_round_trip() {
-    let (_server, proxy, manager) = far_away().await;
-    let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    assert_eq!(proxy.requests_with("lock:job"), 1);
-}
-
-#[tokio::test]
 async fn a_release_is_one_round_trip() {
     let (_server, proxy, manager) = far_away().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    assert_eq!(proxy.requests_with("lock:job"), 1);
     guard.release().await.unwrap();
     assert_eq!(proxy.requests_with("lock:job"), 2, "an acquire and a release");
 }
@@ -36,49 +36,108 @@ async fn an_uncontended_call_sends_nothing_but_an_acquire_and_a_release() {
     let (server, proxy, manager) = far_away().await;
     let before = proxy.requests_with("");
     manager.lock("job").ttl(LONG).run(async {}).await.unwrap();
-    eventually("the release has arrived", LATE, async || !server.exists("lock:job")).await;
+    eventually("the release has arrived", TIMEOUT, async || !server.exists("lock:job")).await;
     assert_eq!(proxy.requests_with("") - before, 2);
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed() {
-    let (_server, _proxy, manager) = far_away().await;
-    let request = manager
-        .lock("job")
-        .ttl(Duration::from_secs(10))
-        .renew_every(Duration::from_millis(200));
-    let guard = request.acquire().await.unwrap();
-    until_renewed(guard.lease()).await;
+async fn the_standby_leads_within_three_round_trips_of_a_resignation() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        // A long round trip, so that the machine's load does not matter.
+        let rtt = ms(300);
+        let fixture = Fixture::remote(topology, rtt).await;
+        let first = fixture
+            .manager()
+            .lock("controller")
+            .renew_every(rtt * 2)
+            .campaign()
+            .unwrap();
+        assert!(soon("an election", first.changed()).await);
+        let second = fixture.another_manager().lock("controller").campaign().unwrap();
+        until_waited_for(fixture.another_manager(), "controller").await;
+        // Gives the standby time to subscribe.
+        until_renewed(&first.lease().unwrap()).await;
+        let both = async { tokio::join!(first.resign(), second.changed()) };
+        assert!(within(rtt * 3, "the next leader", both).await.1);
+    }
 }
 
 #[tokio::test]
-async fn a_lease_is_counted_from_before_the_request() {
-    let (server, proxy, manager) = far_away().await;
-    let delay = Duration::from_millis(300);
-    proxy.delay(delay);
-    let ttl = Duration::from_secs(10);
-    let before = Instant::now();
-    let guard = manager.lock("job").ttl(ttl).acquire().await.unwrap();
-    // The reply was late, the lease began before; the drift (ttl / 100 + 2 ms) goes off as well.
-    assert!(before.elapsed() >= delay);
-    let ours = guard.lease().remaining();
-    let counted = ttl - delay - Duration::from_millis(102);
-    assert!(
-        ours <= counted,
-        "the lease claims {ours:?}, it has no more than {counted:?}"
-    );
-    let theirs = server.ttl("lock:job").unwrap();
-    assert!(ours < theirs, "the lease claims {ours:?}, the key has {theirs:?}");
+async fn extend_resets_ttl_here_and_on_the_server() {
+    let test = async |fixture: Fixture| {
+        let request = fixture.manager().lock("job").ttl(TTL).never_renew();
+        let guard = request.acquire().await.unwrap();
+        let on_server = async || {
+            fixture
+                .another_manager()
+                .inspect("job")
+                .await
+                .unwrap()
+                .unwrap()
+                .remaining()
+        };
+        eventually("the ttl runs down", TIMEOUT, async || {
+            on_server().await < TTL - ms(1_000)
+        })
+        .await;
+        let (before, asked) = (guard.lease().remaining(), Instant::now());
+        guard.extend().await.unwrap();
+        assert!(guard.lease().remaining() + asked.elapsed() > before + ms(500));
+        assert!(on_server().await + asked.elapsed() > TTL - ms(500));
+        guard.release().await.unwrap();
+    };
+    tokio::join!(each_backend(&test), each_topology(ms(40), &test));
 }
 
 #[tokio::test]
-async fn a_waiter_gets_the_lock() {
-    let (_server, _proxy, manager) = far_away().await;
-    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = spawn({
-        let manager = manager.clone();
-        async move { manager.lock("job").wait(LATE).acquire().await }
-    });
-    guard.release().await.unwrap();
-    drop(waiting.await.unwrap().unwrap());
+async fn the_time_that_an_answer_takes_is_not_added_to_the_lease() {
+    const DELAY: Duration = ms(300);
+    let fixture = Fixture::redis().await;
+    let proxy = Proxy::to(fixture.server().unwrap());
+    let locks = LockManager::connect(&proxy.url()).await.unwrap();
+    locks.lock("warm").run(async {}).await.unwrap();
+    proxy.delay(DELAY);
+
+    let ttl = Duration::from_secs(20);
+    let longest = ttl - drift(ttl) - DELAY;
+    let guard = locks.lock("job").ttl(ttl).renew_every(ms(100)).acquire().await.unwrap();
+    let (mut renewals, mut before) = (0, guard.lease().remaining());
+    assert!(before <= longest, "{before:?} of {longest:?} after the acquisition");
+    soon("three renewals", async {
+        while renewals < 3 {
+            let now = guard.lease().remaining();
+            assert!(now <= longest, "{now:?} of {longest:?} after a renewal");
+            renewals += u32::from(now > before);
+            before = now;
+            tokio::time::sleep(ms(1)).await;
+        }
+    })
+    .await;
+    proxy.delay(Duration::ZERO);
+}
+
+#[tokio::test]
+async fn periodic_ticks_run_once_and_in_order_on_every_topology() {
+    each_topology(ms(40), async |fixture| {
+        let ticks = Arc::new(Mutex::new(Vec::new()));
+        let replicas = [fixture.manager(), fixture.another_manager(), fixture.manager()];
+        let [first, _, _] = replicas.map(|locks| {
+            let ticks = Arc::clone(&ticks);
+            // A run takes five round trips, so a duplicate run would fit into the period.
+            spawn(locks.lock("sweep").every(ms(600), move |tick| {
+                ticks.lock().unwrap().push(tick);
+                async { Ok::<_, Infallible>(()) }
+            }))
+        });
+        if fixture.name() == "redlock" {
+            let refused = soon("an error", first).await.unwrap();
+            return assert!(matches!(refused, Err(LockError::Unsupported { .. })), "{refused:?}");
+        }
+        eventually("five ticks", TIMEOUT * 2, async || ticks.lock().unwrap().len() >= 5).await;
+        assert!(ticks.lock().unwrap().is_sorted_by(|one, next| one < next));
+        for locks in replicas {
+            locks.shutdown(TIMEOUT).await;
+        }
+    })
+    .await;
 }

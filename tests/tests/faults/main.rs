@@ -1,8 +1,7 @@
-//! Real faults on real servers that the tests own.
+//! Tests that inject faults, use proxies or wait in real time, each on servers of its own.
 //!
-//! Numbers are the documented limits: "within 5 s" is 5 s here; "immediately" and "within
-//! milliseconds" are [`support::SOON`], which leaves room for a loaded machine and is far below
-//! every ttl it is compared with.
+//! Time limits are the documented ones. "At once" is [`lock_tests::SOON`], which allows for a busy
+//! machine and is far below every ttl that it is compared with.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,33 +10,28 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
-mod batch;
-mod cancelled;
+mod batching;
+mod cancellation;
 mod connect;
+mod connect_lazy;
 mod credentials;
-mod dropped;
+mod data_loss;
+mod expiry;
 mod fail_fast;
-mod fences;
 mod flapping;
 mod harness;
-mod helper_keys;
-mod late;
+mod late_requests;
 mod latency;
-mod lazy;
-mod lead;
-mod lost;
-mod lost_body;
-mod lost_reply;
-mod not_polled;
-mod once;
+mod leaders_and_schedules;
+mod long_holds;
+mod lost_replies;
 mod outage;
 mod outage_timeout;
 mod permissions;
 mod reconnect;
-mod refused;
-mod refused_for_a_while;
-mod runtimes;
-mod starved;
+mod rejected_requests;
+mod result_storage;
+mod stalled_callers;
 mod support;
 mod tls;
 mod unavailable;

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
+use lock_tests::common::ms;
 use lock_tests::traces::Traces;
-use lock_tests::{RedisServer, eventually, spawn};
+use lock_tests::{RedisServer, TIMEOUT, eventually, spawn};
 
-use crate::support::{LATE, Policy, redis};
+use crate::support::{Policy, redis};
 
 /// The warnings of this process, each as one text. The keys tell whose they are.
 fn warnings() -> Vec<String> {
@@ -34,19 +35,19 @@ async fn an_outage_is_logged_in_a_few_lines_however_many_leases_it_concerns() {
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let held = (0..LEASES).map(|number| {
         let lock = locks.lock(format!("flooded:{number}")).ttl(Duration::from_secs(120));
-        lock.renew_every(Duration::from_millis(200)).acquire()
+        lock.renew_every(ms(200)).acquire()
     });
     let held = futures_util::future::join_all(held).await;
     assert!(held.iter().all(Result::is_ok));
     server.kill();
     // Every lease is tried again about once in a second.
     let goes_on = |text: &&String| text.contains("still") && text.contains("failing_leases=300 ");
-    eventually("a line says that it goes on", LATE, async || {
+    eventually("a line says that it goes on", TIMEOUT, async || {
         about(LEASES).iter().any(|text| goes_on(&text))
     })
     .await;
     server.restart();
-    eventually("a line says that it is over", LATE, async || {
+    eventually("a line says that it is over", TIMEOUT, async || {
         about(LEASES).iter().any(|text| text.contains("available again"))
     })
     .await;
@@ -70,10 +71,10 @@ async fn a_call_that_skips_waits_for_a_server_that_restarts() {
         let runs = Arc::clone(&runs);
         async move { Policy::Skip.call(&manager, &runs).await }
     });
-    let early = tokio::time::timeout(Duration::from_millis(500), &mut job).await;
+    let early = tokio::time::timeout(ms(500), &mut job).await;
     assert!(early.is_err(), "it gave up: {early:?}");
     server.restart();
-    tokio::time::timeout(LATE, job).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, job).await.unwrap().unwrap().unwrap();
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
@@ -84,9 +85,20 @@ async fn a_call_that_waits_forever_waits_for_a_server_that_is_away_and_logs_it()
     server.kill();
     let waiting = spawn(manager.lock("for ever").wait_forever().acquire());
     let says = |text: &String| text.contains("for ever") && text.contains("acquires=1 ");
-    eventually("it says so", LATE, async || warnings().iter().any(says)).await;
+    eventually("it says so", TIMEOUT, async || warnings().iter().any(says)).await;
     assert!(!waiting.is_finished());
     server.restart();
-    let guard = tokio::time::timeout(LATE, waiting).await.unwrap().unwrap().unwrap();
+    let guard = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();
     guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn failed_renewal_logs_warning() {
+    Traces::of_process();
+    let (server, locks) = redis().await;
+    let request = locks.lock("traced renewal").ttl(ms(3_000)).renew_every(ms(200));
+    let _guard = request.acquire().await.unwrap();
+    server.pause();
+    let is_about_renewal = |text: &String| text.contains("traced renewal") && text.contains("renew");
+    eventually("a warning", TIMEOUT, async || warnings().iter().any(is_about_renewal)).await;
 }

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, Proxy, Topology, eventually, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{Fixture, Proxy, TIMEOUT, Topology, eventually, within};
 
-use crate::support::*;
-
-const RTT: Duration = Duration::from_millis(40);
+const RTT: Duration = ms(40);
 /// Shorter than the 4 s for which a request is otherwise retried.
 const QUICKLY: Duration = Duration::from_secs(3);
 
@@ -28,7 +27,7 @@ async fn queued(#[state] locks: &LockManager) -> Result<(), LockError> {
 
 #[tokio::test]
 async fn all_waiters_give_up_soon_after_outage_begins() {
-    let outages: [(fn(&Proxy), _); 2] = [(refuse, Duration::ZERO), (Proxy::freeze, Duration::from_millis(200))];
+    let outages: [(fn(&Proxy), _); 2] = [(refuse, Duration::ZERO), (Proxy::freeze, ms(200))];
     for (topology, (outage, timeout)) in [Topology::Redis, Topology::Postgres]
         .into_iter()
         .flat_map(|topology| outages.map(|outage| (topology, outage)))
@@ -39,16 +38,13 @@ async fn all_waiters_give_up_soon_after_outage_begins() {
         let waiters = (0..20).map(|_| tokio::spawn(locks.lock("a").wait(LONG).acquire()));
         let waiters = join_all(waiters.collect::<Vec<_>>());
         let all_wait = async || locks.inspect("a").await.unwrap().unwrap().waiters() == 20;
-        eventually("all calls wait", LATE, all_wait).await;
+        eventually("all calls wait", TIMEOUT, all_wait).await;
         fixture.proxies().iter().for_each(outage);
         for ended in within(QUICKLY, "all calls end", waiters).await {
             assert!(ended.unwrap().unwrap_err().is_unavailable());
         }
-        assert!(
-            within(QUICKLY, "a call that does not wait", locks.lock("b").try_acquire())
-                .await
-                .is_err()
-        );
+        let tried = within(QUICKLY, "try_acquire", locks.lock("b").try_acquire()).await;
+        assert!(tried.is_err());
         assert!(within(QUICKLY, "a job", queued(&locks)).await.is_err());
     }
 }
@@ -57,32 +53,27 @@ async fn all_waiters_give_up_soon_after_outage_begins() {
 async fn waiter_behind_a_standby_gives_up_and_the_standby_does_not() {
     let fixture = Fixture::remote(Topology::Redis, RTT).await;
     let held = fixture.manager().lock("a").ttl(LONG).acquire().await.unwrap();
-    let locks = impatient(&fixture, Duration::from_millis(200)).await;
+    let locks = impatient(&fixture, ms(200)).await;
     let until_waiting = async |count| {
         let waiters = async || locks.inspect("a").await.unwrap().unwrap().waiters() == count;
-        eventually("the calls wait", LATE, waiters).await;
+        eventually("the calls wait", TIMEOUT, waiters).await;
     };
     let standby = tokio::spawn(locks.lock("a").lead(async |_| ()));
     until_waiting(1).await;
     let waiter = tokio::spawn(locks.lock("a").wait(LONG).acquire());
     until_waiting(2).await;
     fixture.proxies().iter().for_each(Proxy::freeze);
-    assert!(
-        within(QUICKLY, "the call ends", waiter)
-            .await
-            .unwrap()
-            .unwrap_err()
-            .is_unavailable()
-    );
+    let error = within(QUICKLY, "the call ends", waiter).await.unwrap().unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
     fixture.proxies().iter().for_each(Proxy::thaw);
     drop(held);
-    within(LATE, "the standby leads", standby).await.unwrap().unwrap();
+    within(TIMEOUT, "the standby leads", standby).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn result_is_stored_in_background_after_call_gives_up() {
     let fixture = Fixture::remote(Topology::Redis, RTT).await;
-    let locks = impatient(&fixture, Duration::from_millis(200)).await;
+    let locks = impatient(&fixture, ms(200)).await;
     let body = async {
         fixture.proxies().iter().for_each(refuse);
         Ok::<_, ()>(1)
@@ -93,7 +84,7 @@ async fn result_is_stored_in_background_after_call_gives_up() {
     let repeat = fixture
         .manager()
         .lock("a")
-        .wait(LATE)
+        .wait(TIMEOUT)
         .run_once(LONG, async { Ok::<_, ()>(2) });
     assert_eq!(repeat.await.unwrap(), Ok(1));
 }

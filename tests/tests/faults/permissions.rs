@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, redis, until_subscribed};
+use crate::support::{ANSWER, redis, until_subscribed, works};
 
 /// The commands that locks need.
 const COMMANDS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PEXPIRE", "XADD"];
@@ -84,15 +85,7 @@ async fn a_user_who_may_look_for_keys_but_not_read_the_time_gets_locks() {
     let commands = [&COMMANDS[..], &["EXISTS"]].concat();
     let manager = user(&server, &commands, &[KEYS, CHANNELS]).await;
     for _ in 0..2 {
-        manager
-            .lock("job")
-            .try_acquire()
-            .await
-            .unwrap()
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        works(&manager).await;
         server.cli(&["FLUSHALL"]);
     }
 }
@@ -120,10 +113,9 @@ async fn a_user_for_one_prefix_may_do_everything_in_that_namespace() {
     let (holder, other) = (connect().await, connect().await);
     server.cli(&["ACL", "LOG", "RESET"]);
     let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
-    let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
-    let waiting = other.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
+    let waiting = other.lock("job").ttl(LONG).wait(LONG).backoff(LONG, LONG);
     let waiting = spawn(waiting.acquire());
-    eventually("it is in the queue", LATE, async || {
+    eventually("it is in the queue", TIMEOUT, async || {
         server
             .keys()
             .iter()
@@ -153,7 +145,7 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
     let two = user(&server, &commands, &[KEYS, CHANNELS]).await;
     server.allow_conditional_delete("locker");
     server.cli(&["ACL", "LOG", "RESET"]);
-    let period = Duration::from_millis(100);
+    let period = ms(100);
     for request in [
         one.lock("job").shared(),
         one.lock("job").permits(2),
@@ -161,21 +153,21 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
     ] {
         let holder = two.lock("job").acquire().await.unwrap();
         let until_waiting = async |count| {
-            eventually("so many wait", LATE, async || {
+            eventually("so many wait", TIMEOUT, async || {
                 let holder = two.inspect("job").await.unwrap();
                 holder.is_some_and(|holder| holder.waiters() == count)
             })
             .await;
         };
-        let waiting = spawn(request.clone().renew_every(period).wait(LATE).acquire());
+        let waiting = spawn(request.clone().renew_every(period).wait(TIMEOUT).acquire());
         until_waiting(1).await;
-        let another = spawn(two.lock("job").shared().renew_every(period).wait(LATE).acquire());
+        let another = spawn(two.lock("job").shared().renew_every(period).wait(TIMEOUT).acquire());
         until_waiting(2).await;
         holder.release().await.unwrap();
-        let guard = within(LATE, "the first", waiting).await.unwrap().unwrap();
+        let guard = within(TIMEOUT, "the first", waiting).await.unwrap().unwrap();
         lock_tests::until_renewed(guard.lease()).await;
         guard.release().await.unwrap();
-        drop(within(LATE, "the second", another).await.unwrap().unwrap());
+        drop(within(TIMEOUT, "the second", another).await.unwrap().unwrap());
     }
     nothing_was_denied(&server);
 }
@@ -210,14 +202,14 @@ async fn a_user_who_lacks_one_command_of_the_wait_queue_leaves_no_lock_behind() 
             .await
             .unwrap();
         let holder = admin.lock("job").ttl(LONG).acquire().await.unwrap();
-        let poll = Duration::from_millis(20);
+        let poll = ms(20);
         let mut call = spawn(locks.lock("job").ttl(LONG).wait(LONG).backoff(poll, poll).run(async {}));
         tokio::time::timeout(poll * 25, &mut call)
             .await
             .expect_err("the lock is held");
         holder.release().await.unwrap();
-        within(LATE, command, call).await.unwrap().unwrap();
-        eventually(command, LATE, async || !server.exists("lock:job")).await;
+        within(TIMEOUT, command, call).await.unwrap().unwrap();
+        eventually(command, TIMEOUT, async || !server.exists("lock:job")).await;
         let is_eternal = |key: &&String| key.contains(":waiters:") && server.cli(&["PTTL", key]) == "-1";
         assert_eq!(server.keys().iter().find(is_eternal), None, "without {command}");
     };
@@ -231,7 +223,7 @@ async fn a_user_with_the_least_permissions_may_acquire_renew_and_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let request = manager.lock("job").ttl(Duration::from_secs(10));
-    let guard = request.renew_every(Duration::from_millis(200)).acquire().await.unwrap();
+    let guard = request.renew_every(ms(200)).acquire().await.unwrap();
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
     assert!(!server.exists("lock:job"));
@@ -242,9 +234,9 @@ async fn a_user_with_the_least_permissions_may_acquire_renew_and_release() {
 async fn a_user_with_the_least_permissions_may_hold_at_least() {
     let server = RedisServer::start();
     let manager = least(&server).await;
-    let request = manager.lock("job").ttl(LONG).hold_at_least(LATE);
+    let request = manager.lock("job").ttl(LONG).hold_at_least(TIMEOUT);
     request.acquire().await.unwrap().release().await.unwrap();
-    assert!(server.ttl("lock:job").is_some_and(|rest| rest <= LATE));
+    assert!(server.ttl("lock:job").is_some_and(|rest| rest <= TIMEOUT));
     nothing_was_denied(&server);
 }
 
@@ -254,8 +246,7 @@ async fn a_user_with_the_least_permissions_is_woken_by_a_release() {
     let manager = least(&server).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     // Re-checks so rare that none of them is taken for the wake-up.
-    let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
-    let waiting = manager.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
+    let waiting = manager.lock("job").ttl(LONG).wait(LONG).backoff(LONG, LONG);
     let waiting = spawn(waiting.acquire());
     until_subscribed(&server, "job").await;
     guard.release().await.unwrap();
@@ -272,55 +263,6 @@ async fn a_user_with_the_least_permissions_may_inspect_and_force_a_release() {
     assert!(manager.force_release("job").await.unwrap());
     assert!(manager.inspect("job").await.unwrap().is_none());
     nothing_was_denied(&server);
-}
-
-/// The second caller gets the lock soon after the first one released it, though it cannot be told.
-async fn a_release_is_found_out_by_a_timer(manager: &LockManager) {
-    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let mut waiting = spawn(manager.lock("job").ttl(LONG).wait(LONG).acquire());
-    // Long enough to try what is forbidden.
-    tokio::time::timeout(Duration::from_secs(1), &mut waiting)
-        .await
-        .expect_err("the lock is held");
-    guard.release().await.unwrap();
-    let guard = within(ANSWER, "the waiter", waiting).await.unwrap().unwrap();
-    guard.release().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_user_who_may_not_join_the_queue_notices_a_release_by_a_timer() {
-    let server = RedisServer::start();
-    let commands = [&COMMANDS[..], &WAKE_UPS[..]].concat();
-    let manager = user(&server, &commands, &[KEYS, CHANNELS]).await;
-    a_release_is_found_out_by_a_timer(&manager).await;
-}
-
-#[tokio::test]
-async fn a_user_without_rights_on_the_keys_of_the_queue_notices_a_release_by_a_timer() {
-    let server = RedisServer::start();
-    let commands = [&COMMANDS[..], &WAKE_UPS[..], &LINE[..]].concat();
-    let manager = user(
-        &server,
-        &commands,
-        &["~lock:job", "~lock:distributed-lock:fence*", CHANNELS],
-    )
-    .await;
-    a_release_is_found_out_by_a_timer(&manager).await;
-}
-
-#[tokio::test]
-async fn a_user_without_channels_finds_out_a_release_by_a_timer() {
-    let server = RedisServer::start();
-    let commands = [&COMMANDS[..], &WAKE_UPS[..]].concat();
-    let manager = user(&server, &commands, &[KEYS]).await;
-    a_release_is_found_out_by_a_timer(&manager).await;
-}
-
-#[tokio::test]
-async fn a_user_without_the_commands_of_wake_ups_finds_out_a_release_by_a_timer() {
-    let server = RedisServer::start();
-    let manager = user(&server, &COMMANDS, &[KEYS, CHANNELS]).await;
-    a_release_is_found_out_by_a_timer(&manager).await;
 }
 
 #[tokio::test]
@@ -350,4 +292,29 @@ async fn a_missing_permission_that_slows_waiters_down_is_a_warning() {
     assert!(call.unwrap_err().is_conflict());
     let after = ["may not subscribe", "cannot use the wait queue"].map(warnings);
     assert!(after[0] > before[0] && after[1] > before[1], "{after:?}");
+}
+
+#[tokio::test]
+async fn waiter_polls_without_wait_queue_or_pubsub_permissions() {
+    let without_queue = [&COMMANDS[..], &WAKE_UPS[..]].concat();
+    let all = [&without_queue[..], &LINE[..]].concat();
+    let cases: [(&[&str], &[&str]); 4] = [
+        (&without_queue, &[KEYS, CHANNELS]),
+        (&all, &["~lock:job", "~lock:distributed-lock:fence*", CHANNELS]),
+        (&without_queue, &[KEYS]),
+        (&COMMANDS, &[KEYS, CHANNELS]),
+    ];
+    for (commands, patterns) in cases {
+        let server = RedisServer::start();
+        let manager = user(&server, commands, patterns).await;
+        let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+        let mut waiter = spawn(manager.lock("job").ttl(LONG).wait(LONG).acquire());
+        // Gives the waiter time to try the forbidden commands.
+        tokio::time::timeout(ms(1_000), &mut waiter)
+            .await
+            .expect_err("the lock is held");
+        guard.release().await.unwrap();
+        let guard = within(ANSWER, &format!("{commands:?} {patterns:?}"), waiter).await;
+        guard.unwrap().unwrap().release().await.unwrap();
+    }
 }

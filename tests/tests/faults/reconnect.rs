@@ -3,18 +3,14 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{Proxy, RedisServer, eventually, spawn, until_renewed, within};
+use lock_tests::common::{LONG, ms, soon};
+use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, SOON, redis, until_subscribed};
+use crate::support::{ANSWER, redis, until_subscribed};
 
-async fn works(manager: &LockManager) {
-    within(SOON, "acquire", manager.lock("job").try_acquire())
-        .await
-        .expect("the server is there")
-        .expect("nobody holds the lock")
-        .release()
-        .await
-        .unwrap();
+async fn works_at_once(manager: &LockManager) {
+    let guard = within(SOON, "acquire", manager.lock("job").try_acquire()).await;
+    guard.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
 #[tokio::test]
@@ -23,7 +19,7 @@ async fn the_first_call_after_the_connection_dropped_works() {
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     for _ in 0..10 {
-        works(&manager).await;
+        works_at_once(&manager).await;
         proxy.cut();
     }
     assert!(proxy.connections() >= 10, "{} connections", proxy.connections());
@@ -33,30 +29,26 @@ async fn the_first_call_after_the_connection_dropped_works() {
 async fn the_first_call_after_the_clients_were_killed_works() {
     let (server, manager) = redis().await;
     for _ in 0..10 {
-        works(&manager).await;
-        assert_ne!(
-            server.cli(&["CLIENT", "KILL", "USER", "default"]),
-            "0",
-            "nobody was connected"
-        );
+        works_at_once(&manager).await;
+        assert_ne!(server.cli(&["CLIENT", "KILL", "USER", "default"]), "0");
     }
 }
 
 #[tokio::test]
 async fn the_first_call_after_a_restart_works() {
     let (mut server, manager) = redis().await;
-    works(&manager).await;
+    works_at_once(&manager).await;
     server.restart();
-    works(&manager).await;
+    works_at_once(&manager).await;
 }
 
 #[tokio::test]
 async fn the_first_call_after_a_restart_works_on_a_unix_socket() {
     let mut server = RedisServer::start();
     let manager = LockManager::connect(&server.unix_url()).await.unwrap();
-    works(&manager).await;
+    works_at_once(&manager).await;
     server.restart();
-    works(&manager).await;
+    works_at_once(&manager).await;
 }
 
 #[tokio::test]
@@ -108,14 +100,14 @@ async fn a_connection_that_hangs_forever_is_replaced() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
-    works(&manager).await;
+    works_at_once(&manager).await;
     // Replies on this connection never come again, on new ones they do.
     proxy.swallow_replies(true);
     let before = proxy.connections();
     within(ANSWER, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
-    eventually("a new connection is made", LATE, async || {
+    eventually("a new connection is made", TIMEOUT, async || {
         let _ = manager.lock("another").try_acquire().await;
         proxy.connections() > before
     })
@@ -127,10 +119,7 @@ async fn a_hold_survives_the_loss_of_its_connection() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
-    let request = manager
-        .lock("job")
-        .ttl(Duration::from_secs(10))
-        .renew_every(Duration::from_millis(200));
+    let request = manager.lock("job").ttl(Duration::from_secs(10)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.cut();
     until_renewed(guard.lease()).await;
@@ -141,15 +130,12 @@ async fn a_hold_survives_the_loss_of_its_connection() {
 #[tokio::test]
 async fn a_hold_survives_a_server_that_hangs_for_less_than_its_ttl() {
     let (server, manager) = redis().await;
-    let request = manager
-        .lock("job")
-        .ttl(Duration::from_secs(20))
-        .renew_every(Duration::from_millis(200));
+    let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     server.pause();
     let start = Instant::now();
     // Longer than the deadline of a round trip, so that a renewal fails.
-    eventually("a few seconds passed", LATE, async || {
+    eventually("a few seconds passed", TIMEOUT, async || {
         assert!(guard.lease().is_held());
         start.elapsed() > Duration::from_secs(3)
     })
@@ -159,52 +145,15 @@ async fn a_hold_survives_a_server_that_hangs_for_less_than_its_ttl() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_connection_was_cut_gets_the_lock_when_it_is_released() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
-    let direct = LockManager::connect(&server.url()).await.unwrap();
-    let manager = LockManager::connect(&proxy.url()).await.unwrap();
-    let guard = direct.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
-    eventually("the waiter asked", LATE, async || proxy.requests_with("lock:job") > 0).await;
-    proxy.cut();
-    guard.release().await.unwrap();
-    drop(within(SOON, "the waiter", waiting).await.unwrap().unwrap());
-}
-
-#[tokio::test]
 async fn a_waiter_whose_subscription_was_killed_gets_the_lock_when_it_is_released() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let another = LockManager::connect(&server.url()).await.unwrap();
     let waiting = spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
-    let clients = || server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
-    let subscribed = tokio::time::timeout(SOON, async {
-        while clients().is_empty() {
-            tokio::task::yield_now().await;
-        }
-    });
-    if subscribed.await.is_ok() {
-        server.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-    } else {
-        println!("waiters do not subscribe; nothing to kill");
-    }
+    until_subscribed(&server, "job").await;
+    assert_eq!(server.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]), "1");
     guard.release().await.unwrap();
     drop(within(SOON, "the waiter", waiting).await.unwrap().unwrap());
-}
-
-#[tokio::test]
-async fn a_waiter_gets_the_lock_that_a_restart_freed() {
-    let (mut server, manager) = redis().await;
-    let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let another = LockManager::connect(&server.url()).await.unwrap();
-    let waiting = spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
-    server.restart();
-    match within(LATE, "the waiter", waiting).await.unwrap() {
-        Ok(_guard) => {}
-        // It may have met the server while it was down.
-        Err(error) => assert!(error.is_unavailable(), "{error:?}"),
-    }
 }
 
 /// Waits for the lock "job" with re-checks so rare that only a wake-up can be meant.
@@ -242,4 +191,24 @@ async fn a_waiter_with_rare_rechecks_whose_connections_broke_gets_the_lock_that_
     // Nobody heard that. It is found out when the subscription is back.
     proxy.refuse(false);
     drop(within(ANSWER * 2, "the waiter", waiting).await.unwrap().unwrap());
+}
+
+#[tokio::test]
+async fn a_waiter_goes_on_when_the_server_comes_back_empty() {
+    let mut server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
+    let waiter = spawn(locks.lock("job").wait(LONG).run(async {}));
+    until_subscribed(&server, "job").await;
+    server.restart();
+    soon("the waiter gets the lock", waiter).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_call_outlives_the_restart_of_its_server() {
+    let (mut server, manager) = redis().await;
+    server.kill();
+    let call = spawn(manager.lock("job").try_acquire());
+    server.restart();
+    assert!(within(ANSWER, "the call", call).await.unwrap().unwrap().is_some());
 }

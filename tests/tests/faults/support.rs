@@ -5,16 +5,10 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::server::unused_port;
-use lock_tests::{Proxy, RedisServer, eventually, within};
+use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, within};
 
-/// "Immediately", "within milliseconds": with room for a loaded machine.
-pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// The longest that a call may take when the backend does not answer.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);
-/// For what only has to happen some time.
-pub(crate) const LATE: Duration = Duration::from_secs(20);
-/// A ttl that no test lives to see.
-pub(crate) const LONG: Duration = Duration::from_secs(600);
 /// The `wait` of [`retrying`], and the default wait of [`impatient`].
 pub(crate) const WAIT: Duration = Duration::from_secs(2);
 
@@ -47,15 +41,14 @@ pub(crate) async fn behind_proxy() -> (RedisServer, Proxy, LockManager) {
         .await
         .unwrap();
     // Scripts are loaded and connections open, so that the next request is the one meant.
-    manager
-        .lock("warm-up")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    manager.lock("warm-up").run(async {}).await.unwrap();
     (server, proxy, manager)
+}
+
+/// Asserts that `manager` can acquire and release a lock.
+pub(crate) async fn works(manager: &LockManager) {
+    let guard = within(ANSWER, "acquire", manager.lock("job").try_acquire()).await;
+    guard.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
 /// Makes it a replica of a master that is not there.
@@ -68,7 +61,7 @@ pub(crate) fn read_only(server: &RedisServer) {
 pub(crate) async fn until_subscribed(server: &RedisServer, key: &str) {
     eventually(
         "a waiter is in the queue, and has subscribed before that",
-        LATE,
+        TIMEOUT,
         async || server.queue_length(key) == 1,
     )
     .await;
@@ -146,6 +139,8 @@ pub(crate) async fn is_unavailable_under_every_policy(manager: &LockManager) {
         assert!(error.is_unavailable(), "{policy:?}: {error:?}");
         assert!(!error.is_conflict() && !error.is_lost(), "{policy:?}: {error:?}");
         assert_eq!(error.key().map(ToString::to_string).as_deref(), Some(policy.key()));
+        assert!(matches!(error, LockError::Unavailable { .. }), "{policy:?}: {error:?}");
+        assert!(error.to_string().contains(policy.key()), "{policy:?}: {error}");
         assert_eq!(runs.load(Ordering::SeqCst), 0, "{policy:?}: the body ran");
     };
     let [fail, skip, retry] = Policy::ALL;

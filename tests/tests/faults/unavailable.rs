@@ -1,9 +1,10 @@
 //! An unresponsive backend causes a timely error, never a conflict.
 
-use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, eventually, within};
+use lock_runtime::{LockManager, distributed_lock};
+use lock_tests::common::{ms, soon};
+use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, poll_until, within};
 
-use crate::support::{ANSWER, LATE, Policy, WAIT, impatient, is_unavailable_under_every_policy, redis};
+use crate::support::{ANSWER, Policy, WAIT, impatient, is_unavailable_under_every_policy, redis, until_subscribed};
 
 #[tokio::test]
 async fn a_killed_server_is_unavailable_in_time_under_every_policy() {
@@ -46,61 +47,16 @@ async fn a_server_that_closes_every_connection_is_unavailable_in_time_under_ever
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_while_a_call_waits_is_unavailable_at_the_end_of_its_wait() {
-    let (server, manager) = redis().await;
-    let _held = manager.lock("job").acquire().await.unwrap();
-    let proxy = Proxy::to(&server);
-    let another = LockManager::connect(&proxy.url()).await.unwrap();
-    let waiting = async {
-        let waited = another.lock("job").wait(WAIT).acquire();
-        within(Policy::Retry.answers_within(), "waiting", waited).await
-    };
-    let hanging = async {
-        // Whatever way it has of waiting, it has asked for the lock by then.
-        eventually("it asked", LATE, async || proxy.requests_with("lock:job") > 0).await;
-        server.pause();
-    };
-    let (waited, ()) = tokio::join!(waiting, hanging);
-    let error = waited.expect_err("somebody else holds the lock");
-    // What it knew last was that the lock is held; what it knows now is that nobody answers.
-    assert!(error.is_unavailable() || error.is_conflict(), "{error:?}");
-}
-
-#[tokio::test]
 async fn asking_who_holds_a_lock_on_a_hung_server_is_answered_in_time() {
     let (server, manager) = redis().await;
+    let guard = manager.lock("held").acquire().await.unwrap();
     server.pause();
     let error = within(ANSWER, "inspect", manager.inspect("job")).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-}
-
-#[tokio::test]
-async fn forcing_a_release_on_a_hung_server_is_answered_in_time() {
-    let (server, manager) = redis().await;
-    server.pause();
-    let error = within(ANSWER, "force_release", manager.force_release("job"))
-        .await
-        .unwrap_err();
-    assert!(error.is_unavailable(), "{error:?}");
-}
-
-#[tokio::test]
-async fn releasing_on_a_hung_server_is_answered_in_time() {
-    let (server, manager) = redis().await;
-    let guard = manager.lock("job").acquire().await.unwrap();
-    server.pause();
-    // An error or not (it continues in the background), but not a call that hangs with the server.
+    let forced = within(ANSWER, "force_release", manager.force_release("job")).await;
+    assert!(forced.unwrap_err().is_unavailable());
+    // The release continues in the background, so only its duration matters here.
     let _ = within(ANSWER, "release", guard.release()).await;
-}
-
-#[tokio::test]
-async fn a_body_that_ends_while_the_server_hangs_keeps_its_result() {
-    let (server, manager) = redis().await;
-    let run = manager.lock("job").run(async {
-        server.pause();
-        42
-    });
-    assert_eq!(within(ANSWER, "run", run).await.unwrap(), 42);
 }
 
 #[tokio::test]
@@ -125,6 +81,46 @@ async fn a_shutdown_returns_although_the_server_hangs() {
     let (server, manager) = redis().await;
     let _guard = manager.lock("job").acquire().await.unwrap();
     server.pause();
-    let grace = std::time::Duration::from_millis(100);
+    let grace = ms(100);
     within(grace + ANSWER, "shutdown", manager.shutdown(grace)).await;
+}
+
+#[tokio::test]
+async fn inspect_and_force_release_say_that_the_server_is_gone() {
+    let mut server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    server.kill();
+    let error = soon("an answer", locks.inspect("job")).await.unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+    let error = soon("an answer", locks.force_release("job")).await.unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+}
+
+#[tokio::test]
+async fn server_hang_during_wait_returns_unavailable_when_wait_ends() {
+    let (server, manager) = redis().await;
+    let _held = manager.lock("job").acquire().await.unwrap();
+    let another = LockManager::connect(server.url()).await.unwrap();
+    let call = another.lock("job").wait(WAIT).acquire();
+    let mut call = std::pin::pin!(within(Policy::Retry.answers_within(), "the waiter", call));
+    poll_until(&mut call, until_subscribed(&server, "job")).await;
+    server.pause();
+    let error = call.await.unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+}
+
+#[tokio::test]
+async fn failed_release_keeps_body_result_and_retries_in_background() {
+    #[distributed_lock(key = "job", ttl = "10m", error = |error| error.to_string(), manager = locks)]
+    async fn pause(locks: &LockManager, server: &RedisServer, result: Result<u8, String>) -> Result<u8, String> {
+        server.pause();
+        result
+    }
+    for result in [Ok(42), Err("the body failed".to_owned())] {
+        let (server, manager) = redis().await;
+        let call = pause(&manager, &server, result.clone());
+        assert_eq!(within(ANSWER, "the call", call).await, result);
+        server.resume();
+        eventually("the lock is free", TIMEOUT, async || !server.exists("lock:job")).await;
+    }
 }

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 
 use lock_runtime::{Key, LockError, LockManager, distributed_lock};
+use lock_tests::common::runtime;
 use proptest::prelude::*;
 
-use crate::support::{key_here, runtime};
+use crate::support::key_here;
 
 #[distributed_lock(key = "p:<a>:<b>/<c>|<d>#<e>", manager = locks)]
 async fn key_of(locks: &LockManager, a: &str, b: &str, c: &str, d: &str, e: &str) -> Result<String, LockError> {

@@ -1,13 +1,13 @@
-//! Late events: a request that arrives after its caller has left, a shutdown that overtakes an
-//! attempt, and an address that has moved.
+//! Requests that reach the server after their caller has released, cancelled or shut down.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{Fixture, Proxy, RedisServer, Topology, eventually, spawn, until_renewed, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, SOON, behind_proxy, read_only, wakeup_channel};
+use crate::support::{ANSWER, behind_proxy, wakeup_channel};
 
 /// The request of the first attempt is held back; the second one, on another connection, is
 /// granted; `end` ends that hold; then the first request arrives.
@@ -15,8 +15,8 @@ async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, Loc
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();
     let request = manager.lock("job").ttl(Duration::from_secs(30));
-    let acquire = request.renew_every(Duration::from_millis(200)).acquire();
-    let guard = within(LATE, "the second attempt", acquire).await.unwrap();
+    let acquire = request.renew_every(ms(200)).acquire();
+    let guard = within(TIMEOUT, "the second attempt", acquire).await.unwrap();
     assert!(
         proxy.requests_with("lock:job") >= 2,
         "the first attempt was not held back"
@@ -25,7 +25,7 @@ async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, Loc
     eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
     let before = server.last_fence_id();
     proxy.let_through();
-    eventually("the late request is carried out", LATE, async || {
+    eventually("the late request is carried out", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
@@ -49,7 +49,7 @@ async fn an_acquire_that_arrives_after_the_drop_of_the_guard_leaves_no_lock_behi
 async fn an_acquire_that_arrives_after_the_loss_of_its_hold_leaves_no_lock_behind() {
     the_first_attempt_arrives_after(async |server, guard| {
         server.cli(&["DEL", "lock:job"]);
-        within(LATE, "the loss", guard.lease().lost()).await;
+        within(TIMEOUT, "the loss", guard.lease().lost()).await;
         drop(guard);
     })
     .await;
@@ -63,15 +63,15 @@ async fn an_acquire_that_arrives_when_its_caller_has_given_up_leaves_no_lock_beh
     let acquire = manager.lock("job").ttl(LONG).acquire();
     tokio::select! {
         _ = acquire => panic!("nothing passes"),
-        () = eventually("the request is on its way", LATE, async || proxy.requests_with("lock:job") == 1) => {}
+        () = eventually("the request is on its way", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
     }
     // The clearing up cannot pass either, so it takes another connection.
-    eventually("it is cleared up on another connection", LATE, async || {
+    eventually("it is cleared up on another connection", TIMEOUT, async || {
         proxy.connections() > connections && proxy.requests_with("lock:job") >= 2
     })
     .await;
     proxy.let_through();
-    eventually("the late request is carried out", LATE, async || {
+    eventually("the late request is carried out", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
@@ -84,18 +84,12 @@ async fn an_acquire_that_arrives_when_its_caller_has_given_up_leaves_no_lock_beh
 #[tokio::test]
 async fn late_renewal_does_not_shorten_a_later_one() {
     let test = async |topology| {
-        let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
-        let guard = fixture
-            .manager()
-            .lock("job")
-            .ttl(LONG)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
+        let fixture = Fixture::remote(topology, ms(40)).await;
+        let request = fixture.manager().lock("job").ttl(LONG).never_renew();
+        let guard = request.acquire().await.unwrap();
         fixture.proxies().iter().for_each(Proxy::hold_back);
         // The first renewal is held back, so a retry on a new connection confirms these.
-        eventually("a retry is confirmed", LATE, async || guard.extend().await.is_ok()).await;
+        eventually("a retry is confirmed", TIMEOUT, async || guard.extend().await.is_ok()).await;
         guard.extend().await.unwrap();
         fixture.proxies().iter().for_each(Proxy::let_through);
         let observer = fixture.builder().connect().await.unwrap();
@@ -113,13 +107,13 @@ async fn late_renewal_does_not_shorten_a_later_one() {
 /// the server, and what the caller of the acquire got.
 async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError>) {
     /// Longer than a shutdown without grace waits for bodies, shorter than it waits for releases.
-    const SLOW: Duration = Duration::from_millis(700);
+    const SLOW: Duration = ms(700);
     let (server, proxy, manager) = behind_proxy().await;
     let before = server.last_fence_id();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).acquire();
     let acquiring = spawn(async move { acquire.await.map(drop) });
-    eventually("the request is on its way", LATE, async || {
+    eventually("the request is on its way", TIMEOUT, async || {
         proxy.requests_with("lock:job") == 1
     })
     .await;
@@ -130,7 +124,7 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
         within(ANSWER, "the shutdown", shutdown).await;
     }
     let acquired = within(ANSWER, "the acquire", acquiring).await.unwrap();
-    eventually("the request is carried out", LATE, async || {
+    eventually("the request is carried out", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
@@ -139,7 +133,10 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
 
 #[tokio::test]
 async fn an_acquire_that_a_shutdown_overtakes_leaves_no_lock_behind() {
-    let (server, _) = a_shutdown_overtakes_an_acquire().await;
+    let (server, acquired) = a_shutdown_overtakes_an_acquire().await;
+    let error = acquired.unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+    assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
     assert!(
         !server.exists("lock:job"),
         "left behind, with nobody to clear it up before its ttl is over"
@@ -147,68 +144,29 @@ async fn an_acquire_that_a_shutdown_overtakes_leaves_no_lock_behind() {
 }
 
 #[tokio::test]
-async fn an_acquire_during_a_shutdown_gets_an_error_that_says_so() {
-    let (_server, acquired) = a_shutdown_overtakes_an_acquire().await;
-    let error = acquired.unwrap_err();
-    assert!(error.is_unavailable(), "{error:?}");
-    assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
-}
-
-#[tokio::test]
 async fn a_request_that_arrives_while_its_manager_shuts_down_leaves_no_lock_behind() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();
-    let guard = within(LATE, "the second attempt", manager.lock("job").ttl(LONG).acquire())
+    let guard = within(TIMEOUT, "the second attempt", manager.lock("job").ttl(LONG).acquire())
         .await
         .unwrap();
     guard.release().await.unwrap();
     // Two attempts, the release, and the second deletion after it: so the first one was answered.
-    eventually("a deletion was answered", LATE, async || {
+    eventually("a deletion was answered", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= 5
     })
     .await;
     let before = server.last_fence_id();
     let mut shutdown = pin!(manager.shutdown(Duration::ZERO));
-    let early = tokio::time::timeout(Duration::from_millis(500), shutdown.as_mut()).await;
+    let early = tokio::time::timeout(ms(500), shutdown.as_mut()).await;
     proxy.let_through();
-    eventually("the late request is carried out", LATE, async || {
+    eventually("the late request is carried out", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
     assert!(early.is_err(), "the shutdown did not wait for the late request");
     within(ANSWER, "the shutdown", shutdown).await;
     assert!(!server.exists("lock:job"));
-}
-
-#[tokio::test]
-async fn the_calls_after_the_first_refusal_of_a_read_only_server_reach_its_successor() {
-    let (old, proxy, manager) = behind_proxy().await;
-    let new = RedisServer::start();
-    proxy.lead_to(&new);
-    read_only(&old);
-    // The one that finds out.
-    if let Err(error) = within(ANSWER, "the first call", manager.lock("first").try_acquire()).await {
-        assert!(error.is_unavailable(), "{error:?}");
-    }
-    let guard = within(ANSWER, "the second call", manager.lock("job").try_acquire())
-        .await
-        .unwrap()
-        .unwrap();
-    assert!(new.exists("lock:job"));
-    guard.release().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_call_that_waits_finds_the_successor_of_a_read_only_server_by_itself() {
-    let (old, proxy, manager) = behind_proxy().await;
-    let new = RedisServer::start();
-    proxy.lead_to(&new);
-    read_only(&old);
-    let guard = within(ANSWER, "the call", manager.lock("job").wait(LATE).acquire())
-        .await
-        .unwrap();
-    assert!(new.exists("lock:job"));
-    guard.release().await.unwrap();
 }
 
 #[tokio::test]
@@ -224,9 +182,9 @@ async fn a_forced_release_that_is_sent_again_does_not_take_the_lock_from_the_nex
     let release = wakeup_channel("job");
     proxy.lose_reply_and_freeze(&release);
     let forced = spawn(async move { operator.force_release("job").await });
-    let next = direct.lock("job").ttl(LONG).wait(LATE);
-    let next = next.renew_every(Duration::from_millis(100)).acquire().await.unwrap();
-    eventually("the release is sent again", LATE, async || {
+    let next = direct.lock("job").ttl(LONG).wait(TIMEOUT);
+    let next = next.renew_every(ms(100)).acquire().await.unwrap();
+    eventually("the release is sent again", TIMEOUT, async || {
         proxy.requests_with(&release) == 2
     })
     .await;

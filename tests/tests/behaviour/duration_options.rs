@@ -4,10 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use lock_runtime::jobs::{JobOutcome, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{Count, runtime};
 use lock_tests::eventually;
 use tokio::time::{Instant, sleep};
-
-use crate::support::Count;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
@@ -72,66 +71,6 @@ async fn a_duration_is_evaluated_for_each_call() {
     }
 }
 
-#[tokio::test]
-async fn a_duration_that_is_out_of_bounds_is_an_error_of_its_own() {
-    let shop = shop();
-    let wrong = [
-        (
-            "ttl",
-            Settings {
-                ttl: SECOND / 100,
-                ..GOOD
-            },
-        ),
-        (
-            "ttl",
-            Settings {
-                ttl: Duration::MAX,
-                ..GOOD
-            },
-        ),
-        (
-            "wait",
-            Settings {
-                wait: Duration::MAX,
-                ..GOOD
-            },
-        ),
-        ("renew", Settings { renew: HOUR, ..GOOD }),
-        (
-            "renew",
-            Settings {
-                renew: Duration::ZERO,
-                ..GOOD
-            },
-        ),
-        (
-            "max_hold",
-            Settings {
-                max_hold: SECOND,
-                ..GOOD
-            },
-        ),
-        (
-            "hold_at_least",
-            Settings {
-                hold_at_least: Duration::MAX,
-                ..GOOD
-            },
-        ),
-    ];
-    for (name, settings) in wrong {
-        let error = shop.ship(&settings).await.unwrap_err();
-        assert!(
-            matches!(&error, LockError::InvalidOption { option, .. } if *option == name),
-            "{name}: {error:?}"
-        );
-        assert!(!error.is_conflict() && !error.is_unavailable() && !error.is_lost() && !error.is_reentered());
-        assert_eq!(error.key().unwrap().as_str(), "job");
-    }
-    assert_eq!(shop.ran.get(), 0);
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_call_may_wait_for_as_long_as_it_takes() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "forever", manager = locks)]
@@ -154,11 +93,7 @@ fn a_hundred_years_are_what_the_compiler_takes_for_them() {
     async fn ship(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .unwrap();
-    runtime.block_on(ship(&LockManager::in_memory())).unwrap();
+    runtime().block_on(ship(&LockManager::in_memory())).unwrap();
 }
 
 #[distributed_lock(
@@ -227,4 +162,29 @@ async fn a_job_outlives_a_worker_whose_setting_cannot_work() {
     let worker = locks.worker().state(replica(HOUR));
     let ended = async { assert_eq!(queue.wait(ticket).await.unwrap(), JobOutcome::Done) };
     worker.run_until(ended).await.unwrap();
+}
+
+#[tokio::test]
+async fn out_of_range_duration_returns_invalid_option() {
+    type Change = fn(&mut Settings);
+    let cases: [(&str, Change); 7] = [
+        ("ttl", |settings| settings.ttl = SECOND / 100),
+        ("ttl", |settings| settings.ttl = Duration::MAX),
+        ("wait", |settings| settings.wait = Duration::MAX),
+        ("renew", |settings| settings.renew = HOUR),
+        ("renew", |settings| settings.renew = Duration::ZERO),
+        ("max_hold", |settings| settings.max_hold = SECOND),
+        ("hold_at_least", |settings| settings.hold_at_least = Duration::MAX),
+    ];
+    let shop = shop();
+    for (name, change) in cases {
+        let mut settings = GOOD;
+        change(&mut settings);
+        let error = shop.ship(&settings).await.unwrap_err();
+        let is_named = matches!(&error, LockError::InvalidOption { option, .. } if *option == name);
+        assert!(is_named, "{name}: {error:?}");
+        assert!(!error.is_conflict() && !error.is_unavailable() && !error.is_lost() && !error.is_reentered());
+        assert_eq!(error.key().unwrap().as_str(), "job");
+    }
+    assert_eq!(shop.ran.get(), 0);
 }

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::LostReason;
-use lock_tests::{Fixture, RedisServer, Topology, eventually, poll_until, spawn, until_waited_for, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{
+    Fixture, RedisServer, SOON, TIMEOUT, Topology, eventually, poll_until, spawn, until_waited_for, within,
+};
 
-use crate::support::{LATE, LONG, SOON, redis};
+use crate::support::redis;
 
 const LEASES: usize = 40;
 
@@ -48,7 +51,7 @@ async fn a_bad_key_in_a_batch_is_reported_to_its_holder_only() {
         let reason = within(SOON, "the loss", guards[number].lease().lost()).await;
         assert_eq!(reason, expected, "job:{number}");
     }
-    eventually("all others are renewed", LATE, async || {
+    eventually("all others are renewed", TIMEOUT, async || {
         let mut good = good.iter();
         good.all(|(_, key)| server.ttl(key).unwrap() > LONG / 2)
     })
@@ -152,15 +155,15 @@ async fn a_forbidden_key_fails_no_other_request_of_its_batch() {
 async fn a_cancelled_acquire_that_was_never_sent_causes_no_release() {
     /// How many acquires a connection has in flight. So many may be released in any case.
     const IN_FLIGHT: usize = 4_096;
-    let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(1)).await;
+    let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
     let (server, locks) = (fixture.server().unwrap(), fixture.manager());
     fixture.proxies()[0].set_rtt(Duration::from_secs(1));
     let call = |number| locks.lock(format!("job:{number}")).ttl(LONG).acquire();
-    let sent = eventually("acquires arrive", LATE, async || calls(server, "set") > 0);
+    let sent = eventually("acquires arrive", TIMEOUT, async || calls(server, "set") > 0);
     poll_until(join_all((0..5 * IN_FLIGHT).map(call)), sent).await;
     // This request follows the others on their connection.
     locks.inspect("job").await.unwrap();
-    eventually("all locks are free", LATE, async || {
+    eventually("all locks are free", TIMEOUT, async || {
         !server.keys().iter().any(|key| key.starts_with("lock:job:"))
     })
     .await;

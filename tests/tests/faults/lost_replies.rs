@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, Policy, SOON, behind_proxy, full};
+use crate::support::{ANSWER, Policy, behind_proxy, full};
 
 async fn is_free_soon(server: &RedisServer, key: &str) {
     let key = full(key);
@@ -34,17 +35,9 @@ async fn the_reply_to_an_acquire_is_lost(policy: Policy) {
 
 #[tokio::test]
 async fn a_lost_reply_to_an_acquire_is_cleared_up_under_fail() {
-    the_reply_to_an_acquire_is_lost(Policy::Fail).await;
-}
-
-#[tokio::test]
-async fn a_lost_reply_to_an_acquire_is_cleared_up_under_skip() {
-    the_reply_to_an_acquire_is_lost(Policy::Skip).await;
-}
-
-#[tokio::test]
-async fn a_lost_reply_to_an_acquire_is_cleared_up_under_retry() {
-    the_reply_to_an_acquire_is_lost(Policy::Retry).await;
+    for policy in Policy::ALL {
+        the_reply_to_an_acquire_is_lost(policy).await;
+    }
 }
 
 #[tokio::test]
@@ -84,12 +77,12 @@ async fn a_lost_reply_to_an_acquire_does_not_let_two_in() {
     let inside = AtomicUsize::new(0);
     let body = async || {
         assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two bodies at a time");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(ms(50)).await;
         inside.fetch_sub(1, Ordering::SeqCst);
     };
     let (first, second) = tokio::join!(
-        manager.lock("job").wait(LATE).run(body()),
-        direct.lock("job").wait(LATE).run(body()),
+        manager.lock("job").wait(TIMEOUT).run(body()),
+        direct.lock("job").wait(TIMEOUT).run(body()),
     );
     second.unwrap();
     proxy.assert_lost_replies(1).await;
@@ -107,21 +100,14 @@ async fn an_acquire_whose_replies_never_come_is_given_up_in_time_and_undone() {
     assert!(error.is_unavailable(), "{error:?}");
     proxy.swallow_replies(false);
     proxy.cut();
-    eventually("the lock is free", LATE, async || !server.exists("lock:job")).await;
+    eventually("the lock is free", TIMEOUT, async || !server.exists("lock:job")).await;
 }
 
 #[tokio::test]
 async fn an_acquire_given_up_on_a_hung_server_is_undone_when_it_wakes() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
-    manager
-        .lock("warm-up")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    manager.lock("warm-up").run(async {}).await.unwrap();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).try_acquire();
     let error = within(ANSWER, "acquire", acquire).await.unwrap_err();
@@ -129,18 +115,18 @@ async fn an_acquire_given_up_on_a_hung_server_is_undone_when_it_wakes() {
     server.resume();
     // Whatever was on its way is applied first; then nothing is left, and nothing comes later.
     let manager = LockManager::connect(&server.url()).await.unwrap();
-    let guard = within(LATE, "the next holder", manager.lock("job").wait(LATE).acquire())
+    let guard = within(TIMEOUT, "the next holder", manager.lock("job").wait(TIMEOUT).acquire())
         .await
         .unwrap();
     guard.release().await.unwrap();
-    eventually("the lock is free", LATE, async || !server.exists("lock:job")).await;
+    eventually("the lock is free", TIMEOUT, async || !server.exists("lock:job")).await;
 }
 
 #[tokio::test]
 async fn a_reply_that_comes_after_the_ttl_is_no_lease() {
     let (_server, proxy, manager) = behind_proxy().await;
-    let ttl = Duration::from_millis(200);
-    proxy.delay(Duration::from_millis(400));
+    let ttl = ms(200);
+    proxy.delay(ms(400));
     let acquire = manager.lock("job").ttl(ttl).try_acquire();
     let result = within(ANSWER, "acquire", acquire).await;
     let error = result.expect_err("what was acquired is over when the answer comes");
@@ -150,13 +136,10 @@ async fn a_reply_that_comes_after_the_ttl_is_no_lease() {
 #[tokio::test]
 async fn a_renewal_after_one_whose_reply_was_lost_moves_the_deadline() {
     let (_server, proxy, manager) = behind_proxy().await;
-    let request = manager
-        .lock("job")
-        .ttl(Duration::from_secs(15))
-        .renew_every(Duration::from_millis(200));
+    let request = manager.lock("job").ttl(Duration::from_secs(15)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.lose_reply_to("lock:job");
-    eventually("the reply to a renewal is lost", LATE, async || {
+    eventually("the reply to a renewal is lost", TIMEOUT, async || {
         proxy.lost_replies() == 1
     })
     .await;
@@ -168,13 +151,13 @@ async fn a_renewal_after_one_whose_reply_was_lost_moves_the_deadline() {
 async fn a_renewal_whose_reply_was_lost_does_not_move_the_deadline() {
     let (server, proxy, manager) = behind_proxy().await;
     let ttl = Duration::from_secs(30);
-    let request = manager.lock("job").ttl(ttl).renew_every(Duration::from_millis(200));
+    let request = manager.lock("job").ttl(ttl).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.swallow_replies(true);
     let mut last = guard.lease().remaining();
     eventually(
         "a renewal reached the server, and its reply was lost",
-        LATE,
+        TIMEOUT,
         async || {
             let remaining = guard.lease().remaining();
             // One that was confirmed when the replies began to be swallowed may still move it.
@@ -183,10 +166,7 @@ async fn a_renewal_whose_reply_was_lost_does_not_move_the_deadline() {
                 "an unconfirmed renewal moved the deadline"
             );
             last = remaining;
-            proxy.lost_replies() > 0
-                && server
-                    .ttl("lock:job")
-                    .is_some_and(|ttl| ttl > remaining + Duration::from_millis(100))
+            proxy.lost_replies() > 0 && server.ttl("lock:job").is_some_and(|ttl| ttl > remaining + ms(100))
         },
     )
     .await;
@@ -227,14 +207,14 @@ async fn a_release_that_is_sent_again_does_not_take_the_lock_from_the_next_holde
     proxy.lose_reply_to("lock:job");
     proxy.refuse(true);
     let release = spawn(guard.release());
-    eventually("the release is applied", LATE, async || proxy.lost_replies() == 1).await;
+    eventually("the release is applied", TIMEOUT, async || proxy.lost_replies() == 1).await;
     let next = direct.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.refuse(false);
-    eventually("the release is sent again", LATE, async || {
+    eventually("the release is sent again", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= before + 2
     })
     .await;
-    let _ = within(LATE, "release", release).await.unwrap();
+    let _ = within(TIMEOUT, "release", release).await.unwrap();
     assert!(server.exists("lock:job"), "the next holder's lock is gone");
     next.release().await.unwrap();
 }
@@ -246,10 +226,10 @@ async fn a_release_while_nothing_passes_is_made_up_for_when_it_passes_again() {
     proxy.refuse(true);
     proxy.cut();
     drop(guard);
-    eventually("two attempts failed", LATE, async || proxy.refused() >= 2).await;
+    eventually("two attempts failed", TIMEOUT, async || proxy.refused() >= 2).await;
     assert!(server.exists("lock:job"));
     proxy.refuse(false);
-    eventually("the lock is free", LATE, async || !server.exists("lock:job")).await;
+    eventually("the lock is free", TIMEOUT, async || !server.exists("lock:job")).await;
 }
 
 #[tokio::test]
@@ -259,11 +239,11 @@ async fn an_acquire_dropped_while_its_request_is_on_its_way_is_undone() {
     let acquire = manager.lock("job").ttl(LONG).acquire();
     tokio::select! {
         _ = acquire => panic!("nothing passes"),
-        () = eventually("the request is on its way", LATE, async || proxy.requests_with("lock:job") == 1) => {}
+        () = eventually("the request is on its way", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
     }
     proxy.thaw();
     // The request must have been applied before it can be undone.
-    eventually("something came after the acquire", LATE, async || {
+    eventually("something came after the acquire", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= 2
     })
     .await;

@@ -1,14 +1,16 @@
-//! A server that rejects requests is reported as unavailable, never as a conflict. Renewals and
-//! releases continue if Redis allows them.
+//! A server that rejects requests is unavailable, which is never reported as a conflict. Transient
+//! errors are retried, and renewals and releases continue if Redis allows them.
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason};
-use lock_tests::{RedisServer, eventually, eventually_blocking, until_renewed, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, eventually_blocking, spawn, until_renewed, within};
 
 use crate::support::{
-    ANSWER, LATE, LONG, Policy, SOON, full, impatient, is_unavailable_under_every_policy, read_only, redis,
+    ANSWER, Policy, behind_proxy, full, impatient, is_unavailable_under_every_policy, read_only, redis,
 };
 
 async fn allows_every_policy(manager: &LockManager) {
@@ -24,11 +26,8 @@ fn out_of_memory(server: &RedisServer) {
     assert!(server.try_cli(&["SET", "a", "b"]).unwrap_err().contains("OOM"));
 }
 
-async fn held(manager: &LockManager) -> LockGuard {
-    let request = manager
-        .lock("job")
-        .ttl(Duration::from_secs(10))
-        .renew_every(Duration::from_millis(200));
+async fn renewing_guard(manager: &LockManager) -> LockGuard {
+    let request = manager.lock("job").ttl(Duration::from_secs(10)).renew_every(ms(200));
     request.acquire().await.unwrap()
 }
 
@@ -43,19 +42,11 @@ async fn a_server_out_of_memory_refuses_under_every_policy_until_it_has_memory_a
 }
 
 #[tokio::test]
-async fn renewals_go_on_when_the_server_is_out_of_memory() {
-    let (server, manager) = redis().await;
-    let guard = held(&manager).await;
-    out_of_memory(&server);
-    until_renewed(guard.lease()).await;
-    guard.lease().ensure_held().unwrap();
-}
-
-#[tokio::test]
 async fn renewals_go_on_when_the_server_is_out_of_memory_and_forgot_its_scripts() {
     let (server, manager) = redis().await;
-    let guard = held(&manager).await;
+    let guard = renewing_guard(&manager).await;
     out_of_memory(&server);
+    until_renewed(guard.lease()).await;
     server.cli(&["SCRIPT", "FLUSH"]);
     until_renewed(guard.lease()).await;
 }
@@ -82,7 +73,7 @@ async fn a_dropped_guard_releases_when_the_server_is_out_of_memory_and_forgot_it
 #[tokio::test]
 async fn a_held_lock_is_a_conflict_even_when_the_server_is_out_of_memory_or_unavailable() {
     let (server, manager) = redis().await;
-    let _guard = held(&manager).await;
+    let _guard = renewing_guard(&manager).await;
     out_of_memory(&server);
     // Either answer is true: the lock is held, and the server refuses. `Some` is not.
     match within(ANSWER, "try_acquire", manager.lock("job").try_acquire()).await {
@@ -105,16 +96,11 @@ async fn a_read_only_replica_refuses_under_every_policy_until_it_is_a_master_aga
 async fn a_lease_on_a_server_that_became_read_only_is_held_until_its_deadline() {
     let (server, manager) = redis().await;
     let ttl = Duration::from_secs(3);
-    let guard = manager
-        .lock("job")
-        .ttl(ttl)
-        .renew_every(Duration::from_millis(200))
-        .acquire()
-        .await
-        .unwrap();
+    let request = manager.lock("job").ttl(ttl).renew_every(ms(200));
+    let guard = request.acquire().await.unwrap();
     let acquired = std::time::Instant::now();
     read_only(&server);
-    let reason = within(LATE, "the loss", guard.lease().lost()).await;
+    let reason = within(TIMEOUT, "the loss", guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Expired);
     assert!(acquired.elapsed() >= ttl / 2, "lost after {:?}", acquired.elapsed());
 }
@@ -144,7 +130,7 @@ async fn a_server_busy_with_a_script_refuses_under_every_policy() {
     std::thread::scope(|scope| {
         // Ends when the script is killed.
         scope.spawn(|| server.try_cli(&["EVAL", "while true do end", "0"]));
-        eventually_blocking("the server is busy", LATE, || {
+        eventually_blocking("the server is busy", TIMEOUT, || {
             server.try_cli(&["PING"]).is_err_and(|error| error.contains("BUSY"))
         });
         let refused = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -169,7 +155,7 @@ async fn a_server_that_is_still_loading_refuses_under_every_policy() {
     server.cli(&["CONFIG", "SET", "loading-process-events-interval-bytes", "1024"]);
     std::thread::scope(|scope| {
         scope.spawn(|| server.try_cli(&["DEBUG", "RELOAD"]));
-        eventually_blocking("the server is loading", LATE, || {
+        eventually_blocking("the server is loading", TIMEOUT, || {
             server
                 .try_cli(&["PING"])
                 .is_err_and(|error| error.to_uppercase().contains("LOADING"))
@@ -202,21 +188,11 @@ async fn a_key_of_another_type_is_an_error_of_its_own_under_every_policy() {
         assert_eq!(error.key().map(ToString::to_string).as_deref(), Some(policy.key()));
         assert_eq!(runs.load(Ordering::SeqCst), 0, "{policy:?}: the body ran");
     }
-}
-
-#[tokio::test]
-async fn a_key_of_another_type_is_left_alone_under_every_policy() {
-    let (server, manager) = redis().await;
-    for policy in Policy::ALL {
-        server.cli(&["RPUSH", &full(policy.key()), "a"]);
-        policy.call(&manager, &AtomicUsize::new(0)).await.unwrap_err();
-    }
-    // Whatever was still to be done in the background is done.
+    // Waits for background requests, which could still change the keys.
     manager.shutdown(SOON).await;
-    for policy in Policy::ALL {
-        let key = full(policy.key());
+    for key in Policy::ALL.map(|policy| full(policy.key())) {
         assert_eq!(server.cli(&["LRANGE", &key, "0", "-1"]), "a");
-        assert_eq!(server.ttl(&key), None, "it has a ttl now");
+        assert_eq!(server.ttl(&key), None);
     }
 }
 
@@ -239,18 +215,139 @@ async fn every_type_but_a_string_is_another_type() {
 }
 
 #[tokio::test]
-async fn asking_who_holds_a_key_of_another_type_is_an_error_of_its_own() {
+async fn forcing_the_release_of_a_key_of_another_type_leaves_it_alone() {
     let (server, manager) = redis().await;
     server.cli(&["RPUSH", "lock:job", "a"]);
     let error = manager.inspect("job").await.unwrap_err();
     assert!(matches!(error, LockError::WrongType { .. }), "{error:?}");
-}
-
-#[tokio::test]
-async fn forcing_the_release_of_a_key_of_another_type_leaves_it_alone() {
-    let (server, manager) = redis().await;
-    server.cli(&["RPUSH", "lock:job", "a"]);
     let error = manager.force_release("job").await.unwrap_err();
     assert!(matches!(error, LockError::WrongType { .. }), "{error:?}");
     assert!(server.exists("lock:job"));
+}
+
+/// The server has given an error with this code since its counters were reset.
+async fn until_refused(server: &RedisServer, code: &str) {
+    // Redis 6 takes the first word of a script's error for the code, unless it refuses the script
+    // itself.
+    let counted = if server.needs_scripts() && code != "MASTERDOWN" {
+        "@user_script_"
+    } else {
+        code
+    };
+    let line = format!("errorstat_{counted}:");
+    eventually(code, TIMEOUT, async || {
+        server.cli(&["INFO", "errorstats"]).contains(&line)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_is_refused_and_then_served() {
+    // Of a master that is not there.
+    const REPLICA: &[&str] = &["REPLICAOF", "127.0.0.1", "1"];
+    const MASTER: &[&str] = &["REPLICAOF", "NO", "ONE"];
+    const SERVES_NOTHING: &[&str] = &["CONFIG", "SET", "replica-serve-stale-data", "no"];
+    for (code, refuse, allow) in [
+        ("READONLY", &[REPLICA][..], MASTER),
+        ("MASTERDOWN", &[SERVES_NOTHING, REPLICA], MASTER),
+        (
+            "NOREPLICAS",
+            &[&["CONFIG", "SET", "min-replicas-to-write", "1"]],
+            &["CONFIG", "SET", "min-replicas-to-write", "0"],
+        ),
+        (
+            "OOM",
+            &[&["CONFIG", "SET", "maxmemory", "1"]],
+            &["CONFIG", "SET", "maxmemory", "0"],
+        ),
+    ] {
+        let (server, manager) = redis().await;
+        for command in refuse {
+            server.cli(command);
+        }
+        server.cli(&["CONFIG", "RESETSTAT"]);
+        // Redis 6 does not apply the setting to scripts, and so not to locks, as the guide says.
+        if code == "NOREPLICAS" && server.needs_scripts() {
+            assert!(manager.lock("job").try_acquire().await.unwrap().is_some());
+            continue;
+        }
+        let call = spawn(manager.lock("job").try_acquire());
+        until_refused(&server, code).await;
+        server.cli(allow);
+        let guard = within(ANSWER, code, call).await.unwrap();
+        assert!(guard.unwrap_or_else(|error| panic!("{code}: {error}")).is_some());
+    }
+}
+
+/// As managed services have it: the old primary is there, and refuses; the address leads to its
+/// successor.
+async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
+    let (old, new) = (RedisServer::start(), RedisServer::start());
+    let proxy = Proxy::to(&old);
+    let manager = LockManager::connect(proxy.url()).await.unwrap();
+    (old, new, proxy, manager)
+}
+
+#[tokio::test]
+async fn a_call_follows_its_address_to_the_new_primary() {
+    let (old, new, proxy, manager) = moved().await;
+    let guard = manager.lock("job").acquire().await.unwrap();
+    guard.release().await.unwrap();
+    proxy.lead_to(&new);
+    read_only(&old);
+    let guard = within(ANSWER, "the call", manager.lock("job").try_acquire()).await;
+    let guard = guard.unwrap().expect("the lock is free");
+    assert!(new.exists("lock:job"));
+    drop(guard);
+}
+
+#[tokio::test]
+async fn renewals_releases_and_questions_follow_the_address_to_the_new_primary() {
+    let (old, new, proxy, manager) = moved().await;
+    let request = manager.lock("job").ttl(Duration::from_secs(10));
+    let guard = request.renew_every(ms(200)).acquire().await.unwrap();
+    let other = manager.lock("other").ttl(LONG).acquire().await.unwrap();
+    for key in ["lock:job", "lock:other"] {
+        // What the replica had when it was promoted.
+        let value = old.get(key).unwrap();
+        new.cli(&["SET", key, &value, "PX", "10000"]);
+    }
+    proxy.lead_to(&new);
+    read_only(&old);
+    let holder = within(ANSWER, "inspect", manager.inspect("other")).await;
+    assert!(holder.unwrap().is_some());
+    within(ANSWER, "release", other.release()).await.unwrap();
+    assert!(!new.exists("lock:other"));
+    until_renewed(guard.lease()).await;
+    guard.lease().ensure_held().unwrap();
+}
+
+#[tokio::test]
+async fn an_error_keeps_what_the_server_or_the_system_said_as_its_source() {
+    let mut server = RedisServer::start();
+    let locks = LockManager::connect(&server.url()).await.unwrap();
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    let error = locks.lock("job").try_acquire().await.unwrap_err();
+    let source = error.source().expect("the server's refusal").to_string();
+    assert!(source.contains("OOM") || source.contains("maxmemory"), "{source}");
+    assert!(
+        !error.to_string().contains(&source),
+        "a report would show it twice: {error}"
+    );
+    server.kill();
+    let error = locks.lock("job").try_acquire().await.unwrap_err();
+    assert!(error.source().is_some(), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_call_that_waits_finds_the_successor_of_a_read_only_server_by_itself() {
+    let (old, proxy, manager) = behind_proxy().await;
+    let new = RedisServer::start();
+    proxy.lead_to(&new);
+    read_only(&old);
+    let guard = within(ANSWER, "the call", manager.lock("job").wait(TIMEOUT).acquire())
+        .await
+        .unwrap();
+    assert!(new.exists("lock:job"));
+    guard.release().await.unwrap();
 }

@@ -1,14 +1,19 @@
-//! Leaders and periodic jobs while the server is unavailable.
+//! Leaders and periodic jobs during outages and after failed runs.
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use lock_runtime::LockManager;
-use lock_tests::{Fixture, Proxy, RedisServer, Topology, eventually, spawn, within};
+use lock_runtime::{LockManager, current};
+use lock_tests::common::{Count, Gate, ms};
+use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, spawn, within};
 use tokio::sync::mpsc::unbounded_channel;
+use tokio::time::timeout;
 
-use crate::support::{LATE, behind_proxy, redis};
+use crate::support::{behind_proxy, redis};
+
+/// A period whose current tick lasts from 2009 to 2049.
+const DECADES: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_comes_back_after_each_outage() {
@@ -25,12 +30,12 @@ async fn a_leader_comes_back_after_each_outage() {
         lead.await
     });
     server.restart();
-    let first = within(LATE, "a leader", leases.recv()).await.unwrap();
+    let first = within(TIMEOUT, "a leader", leases.recv()).await.unwrap();
     server.kill();
-    within(LATE, "the loss", first.lost()).await;
+    within(TIMEOUT, "the loss", first.lost()).await;
     assert!(leases.is_empty(), "nobody leads without a lock");
     server.restart();
-    let second = within(LATE, "a new leader", leases.recv()).await.unwrap();
+    let second = within(TIMEOUT, "a new leader", leases.recv()).await.unwrap();
     assert!(second.is_held() && second.fence() > first.fence());
     leading.abort();
 }
@@ -43,9 +48,9 @@ async fn a_standby_keeps_campaigning_while_logins_are_refused() {
     let locks = LockManager::connect_lazy(server.url_with("app:secret@", "")).unwrap();
     let leading = spawn(locks.lock("refused standby").lead(async |_| "led"));
     let is_warning = |event: &lock_tests::traces::Traced| event.is_warning() && event.fields.say("refused standby");
-    lock_tests::eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
+    lock_tests::eventually("a warning", TIMEOUT, async || !traces.events(is_warning).is_empty()).await;
     server.cli(&["ACL", "SETUSER", "app", "on"]);
-    assert_eq!(within(LATE, "a leader", leading).await.unwrap().unwrap(), "led");
+    assert_eq!(within(TIMEOUT, "a leader", leading).await.unwrap().unwrap(), "led");
 }
 
 #[tokio::test]
@@ -54,7 +59,7 @@ async fn a_leader_that_is_cut_off_steps_down_before_the_next_one_leads() {
         let fixture = Fixture::remote(topology, Duration::ZERO).await;
         let port = fixture.proxies()[0].port();
         let replica = async || {
-            let proxy = Proxy::with_rtt(port, Duration::from_millis(40));
+            let proxy = Proxy::with_rtt(port, ms(40));
             let url = fixture
                 .url()
                 .replace(&format!(":{port}"), &format!(":{}", proxy.port()));
@@ -73,7 +78,7 @@ async fn a_leader_that_is_cut_off_steps_down_before_the_next_one_leads() {
         };
         for old in [0, 1, 0] {
             replicas[1 - old].0.freeze();
-            eventually("a leader", LATE, async || leads_alone(old).await).await;
+            eventually("a leader", TIMEOUT, async || leads_alone(old).await).await;
             replicas[1 - old].0.thaw();
         }
     }
@@ -90,14 +95,14 @@ async fn a_success_is_recorded_after_an_outage_and_its_run_is_not_repeated() {
         async { Ok::<_, Infallible>(()) }
     });
     let (ended, ()) = tokio::join!(job, async {
-        eventually("retries", LATE, async || proxy.refused() > 3).await;
+        eventually("retries", TIMEOUT, async || proxy.refused() > 3).await;
         proxy.refuse(false);
         let is_recorded = || server.keys().iter().any(|key| key.contains(":success:"));
-        eventually("the record", LATE, async || {
+        eventually("the record", TIMEOUT, async || {
             is_recorded() && !server.exists("lock:sweep")
         })
         .await;
-        locks.shutdown(LATE).await;
+        locks.shutdown(TIMEOUT).await;
     });
     ended.unwrap();
     assert_eq!(runs, 1);
@@ -109,25 +114,22 @@ async fn no_tick_runs_before_a_recorded_one_and_a_warning_says_why() {
     let (began, mut runs) = unbounded_channel();
     let job = |period| {
         let began = began.clone();
-        spawn(
-            locks
-                .lock("clock")
-                .every(period, move |tick| std::future::ready(began.send(tick))),
-        )
+        let run = move |tick| std::future::ready(began.send(tick));
+        spawn(locks.lock("clock").every(period, run))
     };
     let first = job(Duration::from_secs(1_000_000_000));
-    within(LATE, "a run", runs.recv()).await;
+    within(TIMEOUT, "a run", runs.recv()).await;
     let record = || server.keys().into_iter().find(|key| key.contains(":success:"));
-    eventually("the record", LATE, async || record().is_some()).await;
+    eventually("the record", TIMEOUT, async || record().is_some()).await;
     first.abort();
     // This is the record that a server leaves whose clock was far ahead.
     server.cli(&["SET", &record().unwrap(), "9000000000000 9000000000000 100 host:1"]);
-    let second = job(Duration::from_millis(100));
+    let second = job(ms(100));
     let is_warning = |event: &lock_tests::traces::Traced| event.fields.say("the server's clock went back");
-    eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
+    eventually("a warning", TIMEOUT, async || !traces.events(is_warning).is_empty()).await;
     assert!(runs.is_empty());
     assert!(locks.forget("clock").await.unwrap());
-    within(LATE, "a run", runs.recv()).await;
+    within(TIMEOUT, "a run", runs.recv()).await;
     second.abort();
 }
 
@@ -143,7 +145,7 @@ async fn the_warnings_of_an_outage_do_not_grow_with_the_schedules_and_leases() {
     server.kill();
     let warnings =
         |text| traces.events(|event| event.is_warning() && event.fields.say("crowd:") && event.fields.say(text));
-    eventually("a warning", LATE, async || !warnings("periodic job").is_empty()).await;
+    eventually("a warning", TIMEOUT, async || !warnings("periodic job").is_empty()).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(guards.iter().all(|guard| !guard.lease().is_held()));
     assert!(!warnings("lease lost").is_empty());
@@ -164,9 +166,66 @@ async fn a_shutdown_does_not_waste_an_attempt_that_is_being_counted() {
             async { Ok::<_, Infallible>(()) }
         });
     let (ended, ()) = tokio::join!(job, async {
-        eventually("the write", LATE, async || proxy.is_frozen()).await;
-        tokio::join!(biased; locks.shutdown(LATE), async { proxy.thaw() });
+        eventually("the write", TIMEOUT, async || proxy.is_frozen()).await;
+        tokio::join!(biased; locks.shutdown(TIMEOUT), async { proxy.thaw() });
     });
     ended.unwrap();
     assert_eq!(runs, 1);
+}
+
+#[tokio::test]
+async fn a_run_is_retried_after_an_error_a_panic_and_a_lost_lease() {
+    each_backend(async |fixture| {
+        let (locks, runs, gate) = (fixture.manager().clone(), Count::default(), Gate::default());
+        let job = locks.lock("sweep").renew_every(ms(50)).every(DECADES, async |_| {
+            runs.add();
+            match runs.get() {
+                1 => Err("no space left"),
+                2 => panic!("this run panics because the test wants it to"),
+                3 => {
+                    assert!(locks.force_release("sweep").await.unwrap());
+                    pending().await
+                }
+                _ => {
+                    assert!(current().unwrap().is_held());
+                    gate.entered_and_open();
+                    Ok(())
+                }
+            }
+        });
+        let (ended, ()) = tokio::join!(job, async {
+            eventually("three failures", TIMEOUT, async || runs.get() >= 3).await;
+            gate.entered().await;
+            locks.shutdown(TIMEOUT).await;
+        });
+        ended.unwrap();
+        assert_eq!(runs.get(), 4);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn attempts_that_end_in_a_crash_back_off_and_are_limited_across_replicas() {
+    each_backend(async |fixture| {
+        // The replica ends in the middle of its run, and tells the server nothing about it.
+        let crashes = async |locks: &LockManager| {
+            let gate = Gate::default();
+            let job = locks.lock("sweep").attempts(2).every(DECADES, async |_| {
+                gate.entered_and_open();
+                pending::<Result<(), Infallible>>().await
+            });
+            tokio::select! {
+                ended = job => panic!("{ended:?}"),
+                () = gate.entered() => {}
+            }
+        };
+        let began = Instant::now();
+        crashes(fixture.manager()).await;
+        crashes(fixture.another_manager()).await;
+        assert!(began.elapsed() >= ms(990));
+        assert!(timeout(ms(2_500), crashes(fixture.manager())).await.is_err());
+        assert!(fixture.manager().forget("sweep").await.unwrap());
+        crashes(fixture.manager()).await;
+    })
+    .await;
 }

@@ -1,13 +1,12 @@
-//! A scheduled task with `once`, with killed replicas, clock skew and an unavailable server.
+//! Storing the result of a `once` call despite crashes, lost replies and outages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, RedisServer, Topology, spawn, within};
-
-use crate::support::LATE;
+use lock_tests::common::ms;
+use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, spawn, within};
 
 const NIGHTS: usize = 100;
 const REMEMBERED: Duration = Duration::from_secs(3 * 24 * 60 * 60);
@@ -23,7 +22,7 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
     let mut results = Vec::new();
     for night in 0..NIGHTS {
         let job = async {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(ms(10)).await;
             successes[night].fetch_add(1, Ordering::SeqCst);
             Ok::<_, LockError>(night * 7)
         };
@@ -38,7 +37,7 @@ async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_
     let server = RedisServer::start();
     for night in (0..NIGHTS).step_by(20) {
         // Somebody began this one, and was killed.
-        let killed = Duration::from_millis(600).as_millis().to_string();
+        let killed = ms(600).as_millis().to_string();
         server.cli(&[
             "SET",
             &format!("lock:nightly:{night}"),
@@ -52,14 +51,14 @@ async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_
     let start = |locks| spawn(replica(locks, Arc::clone(&successes)));
     let mut replicas = vec![start(connect().await), start(connect().await)];
     let is_over = |night: usize| successes[night].load(Ordering::SeqCst) > 0;
-    lock_tests::eventually("the middle", LATE, async || is_over(NIGHTS / 2)).await;
+    lock_tests::eventually("the middle", TIMEOUT, async || is_over(NIGHTS / 2)).await;
     server.pause();
     tokio::time::sleep(OUTAGE).await;
     server.resume();
     // The clock of this one is half of the time behind.
     replicas.push(start(connect().await));
     for replica in replicas {
-        let results = within(LATE, "all nights", replica).await.unwrap();
+        let results = within(TIMEOUT, "all nights", replica).await.unwrap();
         assert_eq!(results, (0..NIGHTS).map(|night| night * 7).collect::<Vec<_>>());
     }
     let successes: Vec<_> = successes.iter().map(|count| count.load(Ordering::SeqCst)).collect();
@@ -76,7 +75,7 @@ async fn a_server_without_memory_keeps_the_lock_until_it_takes_the_result() {
     };
     let refusals = async {
         let is_refused = async || server.cli(&["INFO", "errorstats"]).contains("errorstat_OOM");
-        lock_tests::eventually("the result is refused", LATE, is_refused).await;
+        lock_tests::eventually("the result is refused", TIMEOUT, is_refused).await;
     };
     // The caller is dropped while it tries.
     lock_tests::poll_until(locks.lock("job").run_once(REMEMBERED, job), refusals).await;
@@ -111,15 +110,15 @@ async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
 
 #[tokio::test]
 async fn with_hold_at_least_the_reply_to_a_late_renewal_does_not_free_the_lock_before_the_result_is_stored() {
-    let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(40)).await;
+    let fixture = Fixture::remote(Topology::Redis, ms(40)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     let request = |key| {
-        let request = locks.lock(key).renew_every(Duration::from_millis(100));
-        request.hold_at_least(Duration::from_millis(1))
+        let request = locks.lock(key).renew_every(ms(100));
+        request.hold_at_least(ms(1))
     };
     // The server knows the scripts of a renewal and of a plain release from now on. The one that
     // stores takes two requests.
-    let holding = locks.lock("known").hold_at_least(LATE);
+    let holding = locks.lock("known").hold_at_least(TIMEOUT);
     holding.run(async {}).await.unwrap();
     let guard = request("renewed").acquire().await.unwrap();
     lock_tests::until_renewed(guard.lease()).await;
@@ -128,7 +127,7 @@ async fn with_hold_at_least_the_reply_to_a_late_renewal_does_not_free_the_lock_b
     let first = request("job").run_once(REMEMBERED, async {
         let before = proxy.requests_with("lock:job");
         while proxy.requests_with("lock:job") == before {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(ms(1)).await;
         }
         Ok::<_, ()>(1)
     });

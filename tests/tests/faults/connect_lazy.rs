@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
+use lock_tests::common::LONG;
 use lock_tests::server::unused_port;
-use lock_tests::{Proxy, RedisServer, spawn, within};
+use lock_tests::{Proxy, RedisServer, RedlockGroup, spawn, within};
 
-use crate::support::{ANSWER, read_only};
+use crate::support::{ANSWER, read_only, works};
 
 async fn refused(manager: &LockManager) -> LockError {
     let error = within(ANSWER, "the call", manager.lock("job").try_acquire())
@@ -14,13 +15,6 @@ async fn refused(manager: &LockManager) -> LockError {
         .unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     error
-}
-
-async fn works(manager: &LockManager) {
-    let guard = within(ANSWER, "the call", manager.lock("job").try_acquire())
-        .await
-        .unwrap();
-    guard.expect("the lock is free").release().await.unwrap();
 }
 
 /// What `connect` says at the same address, without what only an error of `connect` has around it.
@@ -105,4 +99,27 @@ async fn a_server_is_asked_once_whether_it_may_be_used() {
     works(&manager).await;
     let asked = server.cli(&["INFO", "commandstats"]);
     assert!(asked.contains("cmdstat_info:calls=1,"), "{asked}");
+}
+
+#[tokio::test]
+async fn what_redlock_lacks_is_unsupported_without_a_request() {
+    let group = RedlockGroup::behind_proxies(3);
+    let locks = LockManager::connect_lazy(group.url()).unwrap();
+    for error in [
+        locks.lock("job").shared().acquire().await.unwrap_err(),
+        locks.lock_all(["a", "b"]).permits(2).acquire().await.unwrap_err(),
+        locks
+            .lock("job")
+            .run_once(LONG, async { Ok::<_, ()>(()) })
+            .await
+            .unwrap_err(),
+        locks.forget("job").await.unwrap_err(),
+    ] {
+        assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
+        assert!(
+            !error.is_unavailable() && error.to_string().contains("postgres://"),
+            "{error}"
+        );
+    }
+    assert!(group.proxies().iter().all(|proxy| proxy.connections() == 0));
 }

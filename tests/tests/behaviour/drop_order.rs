@@ -1,9 +1,10 @@
 //! First the body's locals and all parameters are dropped, then the lock is released.
 
 use lock_runtime::{LockManager, distributed_lock};
+use lock_tests::common::{Gate, free_soon, soon};
 use lock_tests::{Fixture, each_backend, spawn};
 
-use crate::support::{BodyError, ENDS, End, Gate, Log, Witness, end, free_soon, run_to_end};
+use crate::support::{BodyError, ENDS, End, Log, Witness, end, run_to_end};
 
 /// What a pattern takes apart and only in part binds.
 struct Pair {
@@ -93,7 +94,7 @@ fn witnesses(fixture: &Fixture, log: &Log) -> impl Fn(&'static str) -> Witness {
 
 #[tokio::test]
 async fn locals_and_parameters_are_dropped_under_the_lock_however_the_body_ends() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for ends in ENDS {
             let (gate, log) = (Gate::default(), Log::default());
             let witness = witnesses(&fixture, &log);
@@ -117,71 +118,65 @@ async fn locals_and_parameters_are_dropped_under_the_lock_however_the_body_ends(
 
 #[tokio::test]
 async fn the_unbound_parts_of_a_pattern_are_dropped_under_the_lock_however_the_body_ends() {
-    each_backend(async |fixture: Fixture| {
-        for ends in ENDS {
-            let (gate, log) = (Gate::default(), Log::default());
-            let witness = witnesses(&fixture, &log);
-            let pair = Pair {
-                bound: witness("bound"),
-                unbound: witness("unbound"),
-            };
-            let call = patterns(
-                fixture.manager().clone(),
-                gate.clone(),
-                ends,
-                (witness("first"), witness("second")),
-                pair,
-                [witness("before last"), witness("last")],
-            );
-            run_to_end(call, &gate, ends).await;
-            let names = ["first", "second", "bound", "unbound", "before last", "last"];
-            assert_all_held(&fixture, ends, &log, &names).await;
-        }
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for ends in ENDS {
+        let (gate, log) = (Gate::default(), Log::default());
+        let witness = witnesses(&fixture, &log);
+        let pair = Pair {
+            bound: witness("bound"),
+            unbound: witness("unbound"),
+        };
+        let call = patterns(
+            fixture.manager().clone(),
+            gate.clone(),
+            ends,
+            (witness("first"), witness("second")),
+            pair,
+            [witness("before last"), witness("last")],
+        );
+        run_to_end(call, &gate, ends).await;
+        let names = ["first", "second", "bound", "unbound", "before last", "last"];
+        assert_all_held(&fixture, ends, &log, &names).await;
+    }
 }
 
 #[tokio::test]
 async fn a_receiver_by_value_is_dropped_under_the_lock_however_the_body_ends() {
-    each_backend(async |fixture: Fixture| {
-        for ends in ENDS {
-            let (gate, log) = (Gate::default(), Log::default());
-            let own = witnesses(&fixture, &log)("own");
-            let shop = Shop {
-                locks: fixture.manager().clone(),
-                own,
-            };
-            run_to_end(shop.by_value(gate.clone(), ends), &gate, ends).await;
-            assert_all_held(&fixture, ends, &log, &["own"]).await;
-        }
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for ends in ENDS {
+        let (gate, log) = (Gate::default(), Log::default());
+        let own = witnesses(&fixture, &log)("own");
+        let shop = Shop {
+            locks: fixture.manager().clone(),
+            own,
+        };
+        run_to_end(shop.by_value(gate.clone(), ends), &gate, ends).await;
+        assert_all_held(&fixture, ends, &log, &["own"]).await;
+    }
 }
 
 #[tokio::test]
 async fn with_a_compensation_the_order_is_the_same() {
-    each_backend(async |fixture: Fixture| {
-        for ends in ENDS {
-            let (gate, log) = (Gate::default(), Log::default());
-            let witness = witnesses(&fixture, &log);
-            let call = compensated(
-                fixture.manager().clone(),
-                gate.clone(),
-                ends,
-                witness("local"),
-                witness("unnamed"),
-                (witness("third"), witness("fourth")),
-            );
-            run_to_end(call, &gate, ends).await;
-            assert_all_held(&fixture, ends, &log, &["local", "unnamed", "third", "fourth"]).await;
-        }
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    for ends in ENDS {
+        let (gate, log) = (Gate::default(), Log::default());
+        let witness = witnesses(&fixture, &log);
+        let call = compensated(
+            fixture.manager().clone(),
+            gate.clone(),
+            ends,
+            witness("local"),
+            witness("unnamed"),
+            (witness("third"), witness("fourth")),
+        );
+        run_to_end(call, &gate, ends).await;
+        assert_all_held(&fixture, ends, &log, &["local", "unnamed", "third", "fourth"]).await;
+    }
 }
 
 #[tokio::test]
 async fn what_the_body_of_run_owns_is_dropped_under_the_lock_however_it_ends() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         for ends in ENDS {
             let (gate, log) = (Gate::default(), Log::default());
             let witness = witnesses(&fixture, &log);
@@ -205,23 +200,21 @@ async fn what_the_body_of_run_owns_is_dropped_under_the_lock_however_it_ends() {
 
 #[tokio::test]
 async fn parameters_of_a_call_that_is_dropped_before_its_first_poll_are_dropped_too() {
-    each_backend(async |fixture: Fixture| {
-        let log = Log::default();
-        let witness = witnesses(&fixture, &log);
-        let locks = fixture.manager().clone();
-        let shop = Shop {
-            locks,
-            own: witness("own"),
-        };
-        drop(shop.by_value(Gate::default(), End::Returns));
-        assert_eq!(log.lines(), ["own: free"]);
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let log = Log::default();
+    let witness = witnesses(&fixture, &log);
+    let locks = fixture.manager().clone();
+    let shop = Shop {
+        locks,
+        own: witness("own"),
+    };
+    drop(shop.by_value(Gate::default(), End::Returns));
+    assert_eq!(log.lines(), ["own: free"]);
 }
 
 #[tokio::test]
 async fn a_body_that_a_shutdown_stops_is_dropped_under_the_lock() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let witness = witnesses(&fixture, &log);
         let call = patterns(
@@ -245,31 +238,6 @@ async fn a_body_that_a_shutdown_stops_is_dropped_under_the_lock() {
     .await;
 }
 
-#[tokio::test]
-async fn a_body_that_is_awaited_in_one_step_is_dropped_under_the_lock_when_it_is_stopped() {
-    each_backend(async |fixture: Fixture| {
-        let (gate, log) = (Gate::default(), Log::default());
-        let witness = witnesses(&fixture, &log);
-        let call = plain(
-            fixture.manager().clone(),
-            gate.clone(),
-            End::Returns,
-            witness("local"),
-            witness("used"),
-            witness("unused"),
-            witness("underscored"),
-            witness("unnamed"),
-        );
-        let call = spawn(call);
-        gate.entered().await;
-        fixture.manager().shutdown(std::time::Duration::ZERO).await;
-        assert!(matches!(call.await.unwrap(), Err(BodyError::Lock(error)) if error.is_lost()));
-        let names = ["local", "used", "unused", "underscored", "unnamed"];
-        assert_all_held(&fixture, End::Cancelled, &log, &names).await;
-    })
-    .await;
-}
-
 #[distributed_lock(key = "job", ttl = "3s", renew = "300ms", max_hold = "3s", manager = locks)]
 async fn at_most(locks: LockManager, local: Witness, used: Witness) -> Result<(), BodyError> {
     let (_local, _) = (local, &used);
@@ -278,13 +246,11 @@ async fn at_most(locks: LockManager, local: Witness, used: Witness) -> Result<()
 
 #[tokio::test]
 async fn a_body_that_max_hold_ends_is_dropped_under_the_lock() {
-    each_backend(async |fixture: Fixture| {
-        let log = Log::default();
-        let witness = witnesses(&fixture, &log);
-        let call = at_most(fixture.manager().clone(), witness("local"), witness("used"));
-        let error = crate::support::soon("max_hold is over", call).await.unwrap_err();
-        assert!(matches!(error, BodyError::Lock(error) if error.is_lost()));
-        assert_all_held(&fixture, End::Cancelled, &log, &["local", "used"]).await;
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let log = Log::default();
+    let witness = witnesses(&fixture, &log);
+    let call = at_most(fixture.manager().clone(), witness("local"), witness("used"));
+    let error = soon("max_hold is over", call).await.unwrap_err();
+    assert!(matches!(error, BodyError::Lock(error) if error.is_lost()));
+    assert_all_held(&fixture, End::Cancelled, &log, &["local", "used"]).await;
 }

@@ -6,10 +6,13 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt as _, poll};
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Replication, Topology, each_backend, eventually, until_renewed, until_waited_for, within};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{
+    Fixture, Replication, SOON, TIMEOUT, Topology, each_backend, eventually, until_renewed, until_waited_for, within,
+};
 use tokio::sync::oneshot;
 
-use crate::support::{LATE, LONG, SOON, behind_proxy};
+use crate::support::behind_proxy;
 
 #[tokio::test]
 async fn a_result_is_stored_although_the_thread_is_blocked_after_the_body() {
@@ -20,7 +23,10 @@ async fn a_result_is_stored_although_the_thread_is_blocked_after_the_body() {
         // Another replica, which this thread cannot block.
         let waiter = std::thread::spawn(move || {
             has_begun.blocking_recv().unwrap();
-            let call = other.lock("job").wait(LATE).run_once(LONG, async { Ok::<u8, ()>(2) });
+            let call = other
+                .lock("job")
+                .wait(TIMEOUT)
+                .run_once(LONG, async { Ok::<u8, ()>(2) });
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(call)
         });
@@ -55,7 +61,7 @@ async fn calls_that_wait_for_replicas_and_are_not_polled_block_no_other_call() {
 #[tokio::test]
 async fn calls_that_are_not_polled_during_an_outage_stop_no_reconnect() {
     let (_server, proxy, locks) = behind_proxy().await;
-    let request = locks.lock("held").ttl(LONG).renew_every(Duration::from_millis(200));
+    let request = locks.lock("held").ttl(LONG).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.refuse(true);
     proxy.cut();
@@ -65,7 +71,7 @@ async fn calls_that_are_not_polled_during_an_outage_stop_no_reconnect() {
         let mut call = locks.lock(format!("job:{number}")).wait(LONG).acquire().boxed();
         assert!(poll!(&mut call).is_pending());
         neglected.push(call);
-        eventually("a connection is refused", LATE, async || proxy.refused() > refused).await;
+        eventually("a connection is refused", TIMEOUT, async || proxy.refused() > refused).await;
     }
     proxy.refuse(false);
     until_renewed(guard.lease()).await;
@@ -76,10 +82,10 @@ async fn calls_that_are_not_polled_during_an_outage_stop_no_reconnect() {
 async fn the_time_for_which_the_thread_is_blocked_is_no_outage() {
     let runs = AtomicUsize::new(0);
     for topology in [Topology::Redis, Topology::Postgres] {
-        let fixture = Fixture::remote(topology, Duration::from_millis(20)).await;
-        let request = fixture.manager().lock("job").wait(Duration::from_millis(200));
+        let fixture = Fixture::remote(topology, ms(20)).await;
+        let request = fixture.manager().lock("job").wait(ms(200));
         let call = request.run(async { runs.fetch_add(1, Ordering::SeqCst) });
-        let block = async { std::thread::sleep(Duration::from_millis(1_200)) };
+        let block = async { std::thread::sleep(ms(1_200)) };
         join(call, block).await.0.unwrap();
     }
     assert_eq!(runs.into_inner(), 2);

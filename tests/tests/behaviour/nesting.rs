@@ -4,9 +4,10 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lock_runtime::{Fence, LockError, LockManager, current, distributed_lock};
+use lock_tests::common::{lease_here, ms, soon};
 use lock_tests::{Fixture, each_backend, spawn};
 
-use crate::support::{lease_here, ms, soon};
+use crate::support::key_here;
 
 /// Yields often enough for every other branch to be polled in between.
 async fn yield_often() {
@@ -39,7 +40,7 @@ async fn fails(locks: &LockManager) -> Result<(), LockError> {
 
 #[tokio::test]
 async fn branches_that_are_joined_side_by_side_are_not_nested_in_each_other() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (inside, locks) = (AtomicU32::new(0), fixture.manager());
         let call = || alone(locks, &inside);
         let (a, b, c) = soon("all end", async { tokio::join!(call(), call(), call()) }).await;
@@ -55,23 +56,11 @@ async fn branches_that_are_joined_side_by_side_are_not_nested_in_each_other() {
 
 #[tokio::test]
 async fn a_branch_that_meets_another_branchs_lock_has_a_conflict_and_no_reentry() {
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         let (a, b) = tokio::join!(fails(fixture.manager()), fails(fixture.manager()));
         let errors: Vec<_> = [a, b].into_iter().filter_map(Result::err).collect();
         assert_eq!(errors.len(), 1, "one of two gets the lock: {errors:?}");
         assert!(errors[0].is_conflict(), "{:?}", errors[0]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn branches_of_a_stream_of_futures_are_not_nested_in_each_other() {
-    use futures_util::stream::{FuturesUnordered, StreamExt as _};
-    each_backend(async |fixture: Fixture| {
-        let inside = AtomicU32::new(0);
-        let calls: FuturesUnordered<_> = (0..4).map(|_| alone(fixture.manager(), &inside)).collect();
-        let fences: Vec<_> = soon("all end", calls.map(Result::unwrap).collect()).await;
-        assert_eq!(fences.len(), 4);
     })
     .await;
 }
@@ -86,7 +75,8 @@ async fn branches_inside_a_body_join_the_bodys_hold() {
         assert!(lease_here().is_held());
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(&locks).await.unwrap();
 }
 
 #[tokio::test]
@@ -97,30 +87,26 @@ async fn branches_inside_a_body_are_not_nested_in_each_other_for_another_key() {
         assert_ne!(a?, b?);
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
-        let inside = AtomicU32::new(0);
-        soon("all end", outer(fixture.manager(), &inside)).await.unwrap();
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let inside = AtomicU32::new(0);
+    soon("all end", outer(&locks, &inside)).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_branch_beside_a_body_is_not_nested_in_it() {
-    each_backend(async |fixture: Fixture| {
-        let locks = fixture.manager();
-        let beside = async {
-            let mut seen = 0;
-            for _ in 0..50 {
-                seen += u32::from(current().is_some());
-                tokio::time::sleep(ms(1)).await;
-            }
-            seen
-        };
-        let (held, seen) = tokio::join!(joins(locks), beside);
-        held.unwrap();
-        assert_eq!(seen, 0, "current() was Some beside the body");
-    })
-    .await;
+    let fixture = Fixture::memory().await;
+    let locks = fixture.manager();
+    let beside = async {
+        let mut seen = 0;
+        for _ in 0..50 {
+            seen += u32::from(current().is_some());
+            tokio::time::sleep(ms(1)).await;
+        }
+        seen
+    };
+    let (held, seen) = tokio::join!(joins(locks), beside);
+    held.unwrap();
+    assert_eq!(seen, 0, "current() was Some beside the body");
 }
 
 #[tokio::test]
@@ -149,7 +135,8 @@ async fn a_spawned_task_is_a_stranger_on_a_runtime_of_many_threads() {
         }
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager().clone()).await.unwrap()).await;
+    let fixture = Fixture::memory().await;
+    outer(fixture.manager().clone()).await.unwrap();
 }
 
 #[tokio::test]
@@ -164,7 +151,8 @@ async fn a_task_of_a_local_set_that_the_body_polls_is_a_stranger() {
         assert!(refused.unwrap_err().is_conflict());
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager().clone()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(locks.clone()).await.unwrap();
 }
 
 #[tokio::test]
@@ -179,10 +167,11 @@ async fn a_task_of_a_local_set_has_its_own_nesting() {
         let (key, fence) = set.run_until(task).await.unwrap()?;
         assert_eq!(key, "job");
         fence.unwrap();
-        assert_eq!(lease_here().key().to_string(), "outer job", "the body's own is back");
+        assert_eq!(key_here(), "outer job");
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager().clone()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(locks.clone()).await.unwrap();
 }
 
 #[tokio::test]
@@ -195,18 +184,17 @@ async fn a_blocking_task_and_a_thread_are_strangers() {
         assert!(!thread.join().unwrap(), "current() is Some in another thread");
         Ok(())
     }
-    each_backend(async |fixture: Fixture| outer(fixture.manager()).await.unwrap()).await;
+    let locks = LockManager::in_memory();
+    outer(&locks).await.unwrap();
 }
 
 #[tokio::test]
 async fn another_caller_of_the_manager_is_a_stranger() {
-    each_backend(async |fixture: Fixture| {
-        let guard = fixture.manager().lock("job").acquire().await.unwrap();
-        // A guard surrounds nothing: the caller of the next line is as strange as any other.
-        assert!(joins(fixture.manager()).await.unwrap_err().is_conflict());
-        guard.release().await.unwrap();
-    })
-    .await;
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("job").acquire().await.unwrap();
+    // A guard surrounds nothing: the caller of the next line is as strange as any other.
+    assert!(joins(&locks).await.unwrap_err().is_conflict());
+    guard.release().await.unwrap();
 }
 
 #[tokio::test]
@@ -216,7 +204,7 @@ async fn another_manager_on_the_same_locks_is_a_stranger() {
         assert!(joins(others).await.unwrap_err().is_conflict());
         Ok(())
     }
-    each_backend(async |fixture: Fixture| {
+    each_backend(async |fixture| {
         outer(fixture.manager(), fixture.another_manager()).await.unwrap();
     })
     .await;

@@ -1,0 +1,95 @@
+//! The deadline of a lease, its renewal, and `max_hold`.
+
+use std::time::Duration;
+
+use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, drift, free_soon, lease_here, ms, soon};
+use lock_tests::{Fixture, each_backend, until_renewed};
+use tokio::time::Instant;
+
+#[tokio::test]
+async fn renew_says_how_often_the_lease_is_renewed() {
+    #[distributed_lock(key = "job", ttl = "60s", renew = "100ms", manager = locks)]
+    async fn often(locks: &LockManager) -> Result<(), LockError> {
+        // By default the first renewal would be after 20 s.
+        soon("two renewals", until_renewed(&lease_here())).await;
+        Ok(())
+    }
+    each_backend(async |fixture: Fixture| often(fixture.manager()).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn renew_false_ends_the_lease_after_one_ttl() {
+    const TTL: Duration = ms(500);
+    #[distributed_lock(key = "job", ttl = "500ms", renew = false, manager = locks)]
+    async fn long(locks: &LockManager) -> Result<(), LockError> {
+        std::future::pending().await
+    }
+    each_backend(async |fixture| {
+        let before = Instant::now();
+        let error = soon("the lease ends", long(fixture.manager())).await.unwrap_err();
+        assert!(before.elapsed() >= TTL - drift(TTL), "after {:?}", before.elapsed());
+        assert_eq!(error.lost_reason(), Some(LostReason::Expired));
+        free_soon(fixture.another_manager(), "job").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn after_max_hold_the_lock_is_free_for_others_even_if_the_body_goes_on() {
+    #[distributed_lock(key = "job", ttl = "500ms", max_hold = "800ms", on_lost = "continue", manager = locks)]
+    async fn goes_on(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
+        others
+            .lock("job")
+            .wait(BELOW_DEFAULT_WAIT)
+            .acquire()
+            .await?
+            .release()
+            .await
+    }
+    each_backend(async |fixture| {
+        goes_on(fixture.manager(), fixture.another_manager()).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lease_is_valid_for_ttl_less_drift_from_before_the_request() {
+    each_backend(async |fixture| {
+        let ttl = Duration::from_secs(10);
+        let before = Instant::now();
+        let request = fixture.manager().lock("job").ttl(ttl).never_renew();
+        let guard = request.acquire().await.unwrap();
+        let remaining = guard.lease().remaining();
+        let read = Instant::now();
+        let whole = ttl - drift(ttl);
+        // t0 lies after `before`, and the reading before `read`.
+        assert!(remaining <= whole, "{remaining:?} remain");
+        assert!(remaining + read.duration_since(before) >= whole, "{remaining:?} remain");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_lock_in_the_backend_outlives_the_lease() {
+    each_backend(async |fixture| {
+        for _ in 0..5 {
+            let request = fixture.manager().lock("job").ttl(ms(1000)).never_renew();
+            let guard = request.acquire().await.unwrap();
+            let holder = fixture.manager().inspect("job").await.unwrap();
+            let remaining = guard.lease().remaining();
+            if let Some(holder) = holder {
+                // The holder's time was read first, so it may only be the longer one.
+                assert!(
+                    holder.remaining() + ms(1) >= remaining,
+                    "{holder:?} against {remaining:?}"
+                );
+            } else {
+                assert_eq!(remaining, Duration::ZERO);
+            }
+            drop(guard);
+            free_soon(fixture.manager(), "job").await;
+        }
+    })
+    .await;
+}

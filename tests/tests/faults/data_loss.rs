@@ -1,0 +1,205 @@
+//! Leases and fencing tokens when the server loses or changes its data.
+
+use std::time::Duration;
+
+use lock_runtime::{Fence, LockGuard, LockManager, LostReason};
+use lock_tests::common::{LONG, ms};
+use lock_tests::{RedisServer, SOON, TIMEOUT, until_renewed, within};
+
+use crate::support::redis;
+
+async fn next(manager: &LockManager) -> Fence {
+    let guard = manager.lock("job").acquire().await.unwrap();
+    let fence = guard.fence();
+    guard.release().await.unwrap();
+    fence
+}
+
+/// Holds the lock, lets `fault` happen, holds it again: by the same manager, and by a new one.
+async fn fences_grow_across(mut fault: impl FnMut(&mut RedisServer)) {
+    let (mut server, manager) = redis().await;
+    let mut last = next(&manager).await;
+    for _ in 0..3 {
+        fault(&mut server);
+        let fence = next(&manager).await;
+        assert!(fence > last, "{fence} after {last}");
+        fault(&mut server);
+        let another = LockManager::connect(&server.url()).await.unwrap();
+        last = next(&another).await;
+        assert!(last > fence, "{last} after {fence}");
+    }
+}
+
+#[tokio::test]
+async fn fences_grow_across_flushall() {
+    fences_grow_across(|server| {
+        server.cli(&["FLUSHALL"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn fences_grow_across_script_flush() {
+    fences_grow_across(|server| {
+        server.cli(&["SCRIPT", "FLUSH"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn fences_grow_across_a_restart_without_persistence() {
+    fences_grow_across(RedisServer::restart).await;
+}
+
+#[tokio::test]
+async fn fences_grow_across_a_failover_to_an_empty_server() {
+    // The second server knows nothing of the first: a replica that nothing had reached.
+    let (first, second) = (RedisServer::start(), RedisServer::start());
+    let mut last = Fence::from(0);
+    for _ in 0..3 {
+        for server in [&first, &second] {
+            let manager = LockManager::connect(&server.url()).await.unwrap();
+            let fence = next(&manager).await;
+            assert!(fence > last, "{fence} after {last}");
+            last = fence;
+        }
+    }
+}
+
+#[tokio::test]
+async fn fences_grow_faster_than_a_lost_counter_can_fall_back() {
+    // Many holds in little time, then the counter is lost: the clock must not be behind them.
+    let (server, manager) = redis().await;
+    let mut last = Fence::from(0);
+    for _ in 0..500 {
+        last = next(&manager).await;
+    }
+    server.cli(&["FLUSHALL"]);
+    let fence = next(&manager).await;
+    assert!(fence > last, "{fence} after {last}");
+}
+
+/// A lease that is renewed ten times a second, so that what happens to its key is noticed soon.
+async fn watched(manager: &LockManager) -> LockGuard {
+    let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(100));
+    request.acquire().await.unwrap()
+}
+
+async fn is_lost_soon(guard: &LockGuard) -> LostReason {
+    let reason = within(SOON, "the loss", guard.lease().lost()).await;
+    assert!(!guard.lease().is_held());
+    assert!(guard.lease().ensure_held().unwrap_err().is_lost());
+    reason
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_when_the_server_is_restarted_empty() {
+    let (mut server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.restart();
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_after_flushall() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["FLUSHALL"]);
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_when_its_key_is_evicted() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    // A command that needs memory makes the server look for some.
+    let _ = server.try_cli(&["SET", "another", "a"]);
+    assert!(!server.exists("lock:job"), "nothing was evicted");
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+}
+
+#[tokio::test]
+async fn a_key_that_is_gone_is_not_put_back() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["DEL", "lock:job"]);
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+    drop(guard);
+    manager.shutdown(SOON).await;
+    assert!(!server.exists("lock:job"));
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_when_its_key_holds_another_token_which_stays() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Taken);
+    drop(guard);
+    manager.shutdown(SOON).await;
+    assert_eq!(server.get("lock:job").as_deref(), Some("somebody"));
+    assert!(server.ttl("lock:job").unwrap() > LONG / 2, "a renewal changed the ttl");
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_when_its_key_is_of_another_type_which_stays() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["DEL", "lock:job"]);
+    server.cli(&["RPUSH", "lock:job", "a"]);
+    let reason = is_lost_soon(&guard).await;
+    assert!(matches!(reason, LostReason::Taken | LostReason::Missing), "{reason:?}");
+    drop(guard);
+    manager.shutdown(SOON).await;
+    assert_eq!(server.cli(&["LRANGE", "lock:job", "0", "-1"]), "a");
+}
+
+#[tokio::test]
+async fn a_lease_outlives_script_flush() {
+    let (server, manager) = redis().await;
+    let guard = watched(&manager).await;
+    server.cli(&["SCRIPT", "FLUSH"]);
+    until_renewed(guard.lease()).await;
+    server.cli(&["SCRIPT", "FLUSH"]);
+    guard.release().await.unwrap();
+    assert!(!server.exists("lock:job"));
+}
+
+#[tokio::test]
+async fn an_acquire_after_script_flush_works() {
+    let (server, manager) = redis().await;
+    manager.lock("job").acquire().await.unwrap().release().await.unwrap();
+    server.cli(&["SCRIPT", "FLUSH"]);
+    manager.lock("job").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_holder_after_a_flush_has_a_newer_fence_than_the_one_before() {
+    let (server, manager) = redis().await;
+    let lost = manager.lock("job").acquire().await.unwrap();
+    server.cli(&["FLUSHALL"]);
+    let another = LockManager::connect(&server.url()).await.unwrap();
+    let next = another.lock("job").acquire().await.unwrap();
+    assert!(next.fence() > lost.fence());
+}
+
+#[tokio::test]
+async fn a_resource_that_checks_fences_stops_a_holder_that_does_not_know_of_its_loss() {
+    let (server, manager) = redis().await;
+    let mut resource = Fence::from(0);
+    let mut write = |fence: Fence| {
+        let newer = fence >= resource;
+        resource = resource.max(fence);
+        newer
+    };
+    let sleeper = manager.lock("job").acquire().await.unwrap();
+    assert!(write(sleeper.fence()));
+    server.cli(&["DEL", "lock:job"]);
+    let next = within(TIMEOUT, "the next holder", manager.lock("job").acquire())
+        .await
+        .unwrap();
+    assert!(write(next.fence()));
+    assert!(!write(sleeper.fence()), "the one who lost gets through");
+}

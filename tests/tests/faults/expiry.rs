@@ -1,0 +1,283 @@
+//! Leases that expire in real time: the holder is stopped on time, and a waiter takes over.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, current, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, ms, soon};
+use lock_tests::{RedisServer, SOON, TIMEOUT, each_backend, spawn, until_waited_for, within};
+use tokio::task::JoinHandle;
+
+use crate::support::{CountsItsDrop, redis};
+
+/// Of the functions here.
+const TTL: Duration = Duration::from_secs(2);
+/// Long enough that its drift (82 ms), by which a lease is lost before its key goes, is longer than
+/// a loaded machine is late.
+const SLOW_TTL: Duration = Duration::from_secs(8);
+
+/// How a call ended.
+#[derive(Debug, PartialEq, Eq)]
+enum End {
+    Finished,
+    Compensated(LostReason),
+}
+
+/// Ends after the ttl, if anybody polls it then.
+async fn longer_than_the_ttl(server: &RedisServer) {
+    server.pause();
+    let start = Instant::now();
+    while start.elapsed() < TTL * 2 {
+        tokio::time::sleep(ms(10)).await;
+    }
+}
+
+#[distributed_lock(key = "job", ttl = "2s", manager = locks)]
+async fn aborted(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
+    let _dropped = CountsItsDrop(drops);
+    longer_than_the_ttl(server).await;
+    Ok(End::Finished)
+}
+
+#[distributed_lock(key = "job", ttl = "2s", manager = locks, on_lost = "continue")]
+async fn continued(locks: &LockManager, server: &RedisServer) -> Result<(End, bool), LockError> {
+    longer_than_the_ttl(server).await;
+    let held = current().expect("inside a body").is_held();
+    Ok((End::Finished, held))
+}
+
+#[distributed_lock(key = "job", ttl = "2s", manager = locks, compensate = undo(drops, &reason))]
+async fn compensated(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
+    let _dropped = CountsItsDrop(drops);
+    longer_than_the_ttl(server).await;
+    Ok(End::Finished)
+}
+
+/// Runs after the body was dropped, and without the lock.
+async fn undo(drops: &AtomicUsize, reason: &LostReason) -> Result<End, LockError> {
+    assert_eq!(drops.load(Ordering::SeqCst), 1, "the body is not dropped");
+    assert!(current().is_none(), "a compensation has no lock");
+    Ok(End::Compensated(*reason))
+}
+
+#[tokio::test]
+async fn a_body_is_aborted_while_the_server_hangs() {
+    let (server, manager) = redis().await;
+    let drops = AtomicUsize::new(0);
+    let call = aborted(&manager, &server, &drops);
+    let error = within(TTL + SOON, "the call", call).await.unwrap_err();
+    assert_eq!(error.lost_reason(), Some(LostReason::Expired));
+    assert_eq!(drops.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn a_compensation_runs_while_the_server_hangs() {
+    let (server, manager) = redis().await;
+    let drops = AtomicUsize::new(0);
+    let call = compensated(&manager, &server, &drops);
+    let end = within(TTL + SOON, "the call", call).await.unwrap();
+    assert_eq!(end, End::Compensated(LostReason::Expired));
+}
+
+#[tokio::test]
+async fn a_body_that_continues_knows_of_its_loss_while_the_server_hangs() {
+    let (server, manager) = redis().await;
+    let call = continued(&manager, &server);
+    let (end, held) = within(TTL * 2 + SOON, "the call", call).await.unwrap();
+    assert_eq!(end, End::Finished);
+    assert!(!held, "its ttl is over");
+}
+
+#[tokio::test]
+async fn a_body_that_was_lost_is_not_polled_again() {
+    let (server, manager) = redis().await;
+    let last_poll = Mutex::new(Instant::now());
+    let acquired = Mutex::new(Instant::now());
+    let run = manager.lock("job").ttl(TTL).run(async {
+        *acquired.lock().unwrap() = Instant::now();
+        server.pause();
+        loop {
+            *last_poll.lock().unwrap() = Instant::now();
+            tokio::task::yield_now().await;
+        }
+    });
+    // A body that is ready all the time must not keep the loss from being seen either.
+    let lost: Result<(), LockError> = within(TTL + SOON, "the call", run).await;
+    assert!(lost.unwrap_err().is_lost());
+    let polled_for = *last_poll.lock().unwrap() - *acquired.lock().unwrap();
+    assert!(
+        polled_for <= TTL,
+        "polled {polled_for:?} after it acquired, ttl {TTL:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_holder_that_does_not_renew_loses_its_permit_and_no_other() {
+    each_backend(async |fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let renewed = one.lock("job").permits(2).ttl(ms(3_000)).acquire().await.unwrap();
+        let began = Instant::now();
+        let request = one.lock("job").permits(2).ttl(ms(3_000)).never_renew();
+        let dies = request.acquire().await.unwrap();
+        assert!(two.lock("job").permits(2).try_acquire().await.unwrap().is_none());
+        let next = soon(
+            "a permit",
+            two.lock("job").permits(2).wait(BELOW_DEFAULT_WAIT).acquire(),
+        )
+        .await
+        .unwrap();
+        assert!(began.elapsed() >= ms(2_950), "after {:?}", began.elapsed());
+        assert_eq!(soon("a loss", dies.lease().lost()).await, LostReason::Expired);
+        tokio::time::sleep(ms(600)).await;
+        assert!(renewed.lease().is_held() && next.lease().is_held());
+        assert!(two.lock("job").permits(2).try_acquire().await.unwrap().is_none());
+        drop(dies);
+    })
+    .await;
+}
+
+/// Takes the lock, then lets `fault` happen. The loss is told, not before the lease's time, and
+/// nobody who looks when one ttl is over finds it held, however late this test itself gets the
+/// processor.
+async fn is_lost_on_time(fault: impl FnOnce(&mut RedisServer)) {
+    let (mut server, manager) = redis().await;
+    let guard = manager.lock("job").ttl(SLOW_TTL).acquire().await.unwrap();
+    let acquired = Instant::now();
+    fault(&mut server);
+    let lease = guard.lease().clone();
+    let looks = spawn(async move {
+        tokio::time::sleep_until((acquired + SLOW_TTL).into()).await;
+        assert!(!lease.is_held(), "held when its ttl {SLOW_TTL:?} is over");
+    });
+    let reason = within(SLOW_TTL + TIMEOUT, "the loss", guard.lease().lost()).await;
+    looks.await.unwrap();
+    let after = acquired.elapsed();
+    assert_eq!(reason, LostReason::Expired);
+    assert!(
+        after >= SLOW_TTL / 2,
+        "lost {after:?} after it was acquired, although the ttl is {SLOW_TTL:?}"
+    );
+}
+
+/// Notes when it is dropped.
+struct NotesItsDrop<'a>(&'a Mutex<Option<Instant>>);
+
+impl Drop for NotesItsDrop<'_> {
+    fn drop(&mut self) {
+        *self.0.lock().unwrap() = Some(Instant::now());
+    }
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_on_time_when_the_server_hangs() {
+    is_lost_on_time(|server| server.pause()).await;
+}
+
+#[tokio::test]
+async fn a_lease_is_lost_on_time_when_the_server_is_killed() {
+    is_lost_on_time(RedisServer::kill).await;
+}
+
+#[tokio::test]
+async fn a_body_is_dropped_on_time_when_the_server_hangs() {
+    let (server, manager) = redis().await;
+    let (acquired, dropped) = (Mutex::new(None), Mutex::new(None));
+    let run = manager.lock("job").ttl(SLOW_TTL).run(async {
+        let _body = NotesItsDrop(&dropped);
+        *acquired.lock().unwrap() = Some(Instant::now());
+        server.pause();
+        std::future::pending::<()>().await;
+    });
+    let error = within(SLOW_TTL + SOON, "the call", run).await.unwrap_err();
+    assert!(matches!(error, LockError::Lost { .. }), "{error:?}");
+    assert_eq!(error.lost_reason(), Some(LostReason::Expired));
+    let held = dropped.lock().unwrap().unwrap() - acquired.lock().unwrap().unwrap();
+    assert!(
+        held <= SLOW_TTL,
+        "the body was dropped after {held:?}, ttl {SLOW_TTL:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_release_after_the_loss_leaves_the_next_holder_alone() {
+    let (server, manager) = redis().await;
+    let guard = manager.lock("job").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    server.pause();
+    guard.lease().lost().await;
+    server.resume();
+    let another = LockManager::connect(&server.url()).await.unwrap();
+    let next = within(TIMEOUT, "the next holder", another.lock("job").wait(TIMEOUT).acquire())
+        .await
+        .unwrap();
+    let first = guard.fence();
+    let error = guard.release().await.unwrap_err();
+    assert!(error.is_lost(), "{error:?}");
+    assert!(server.exists("lock:job"));
+    next.lease().ensure_held().unwrap();
+    assert!(next.fence() > first);
+}
+
+#[tokio::test]
+async fn a_lease_that_is_never_renewed_sends_nothing_while_it_is_held() {
+    let server = RedisServer::start();
+    let proxy = lock_tests::Proxy::to(&server);
+    let manager = LockManager::connect(&proxy.url()).await.unwrap();
+    let request = manager.lock("job").ttl(Duration::from_secs(2)).never_renew();
+    let guard = request.acquire().await.unwrap();
+    let before = proxy.requests_with("lock:job");
+    guard.lease().lost().await;
+    assert_eq!(proxy.requests_with("lock:job"), before);
+}
+
+/// Starts a waiter that polls so rarely that only the expiry of a lease can wake it in time.
+fn rarely_polling(request: LockRequest) -> JoinHandle<Result<LockGuard, LockError>> {
+    spawn(request.wait(LONG).backoff(LONG, LONG).acquire())
+}
+
+#[tokio::test]
+async fn waiter_is_woken_by_expiry_and_not_earlier() {
+    each_backend(async |fixture| {
+        let request = fixture.another_manager().lock("job").ttl(TTL).never_renew();
+        let holder = request.acquire().await.unwrap();
+        let waiter = rarely_polling(fixture.manager().lock("job"));
+        let _next = soon("the waiter is woken", waiter).await.unwrap().unwrap();
+        assert!(!holder.lease().is_held());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn waiter_is_woken_by_expiry_of_foreign_lock() {
+    let ((server, locks), before) = (redis().await, Instant::now());
+    server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "2000"]);
+    let waiter = rarely_polling(locks.lock("job"));
+    let _next = soon("the waiter is woken", waiter).await.unwrap().unwrap();
+    assert!(before.elapsed() >= ms(2_000), "after {:?}", before.elapsed());
+}
+
+#[tokio::test]
+async fn waiter_is_woken_when_first_permit_expires() {
+    each_backend(async |fixture| {
+        let permit = || fixture.manager().lock("job").permits(2);
+        let _renewed = permit().acquire().await.unwrap();
+        let _expiring = permit().ttl(TTL).never_renew().acquire().await.unwrap();
+        let waiter = rarely_polling(fixture.another_manager().lock("job").permits(2));
+        drop(soon("the waiter is woken", waiter).await.unwrap().unwrap());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn writer_is_woken_by_expiry_after_longer_reader_releases() {
+    each_backend(async |fixture| {
+        let reader = || fixture.manager().lock("job").shared();
+        let _expiring = reader().ttl(ms(3_000)).never_renew().acquire().await.unwrap();
+        let longer = reader().acquire().await.unwrap();
+        let writer = rarely_polling(fixture.another_manager().lock("job"));
+        until_waited_for(fixture.manager(), "job").await;
+        longer.release().await.unwrap();
+        drop(soon("the writer is woken", writer).await.unwrap().unwrap());
+    })
+    .await;
+}

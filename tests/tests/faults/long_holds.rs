@@ -1,0 +1,121 @@
+//! Renewal keeps a lock for longer than its ttl, even if the application blocks its runtime.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, held, lease_here, ms, threaded_runtime};
+use lock_tests::{Fixture, RedisServer, each_backend, eventually};
+use tokio::runtime::Runtime;
+
+/// Short, because the test has to block for longer.
+const TTL: Duration = ms(1500);
+const BLOCKED: Duration = ms(4000);
+
+/// Every worker of `runtime` is paused for longer than the ttl; the lock's key is there all the
+/// time, and the lease is held afterwards.
+fn a_lease_is_kept_while_all_workers_are_blocked(runtime: &Runtime, workers: usize) {
+    let server = RedisServer::start();
+    let guard = runtime.block_on(async {
+        let manager = LockManager::connect(&server.url()).await.unwrap();
+        manager.lock("job").ttl(TTL).acquire().await.unwrap()
+    });
+    let start = Instant::now();
+    let blocked: Vec<_> = (0..workers)
+        .map(|_| runtime.spawn(async { thread::sleep(BLOCKED) }))
+        .collect();
+    while start.elapsed() < BLOCKED {
+        assert!(server.exists("lock:job"), "gone after {:?}", start.elapsed());
+        thread::sleep(ms(20));
+    }
+    for task in blocked {
+        runtime.block_on(task).unwrap();
+    }
+    guard.lease().ensure_held().unwrap();
+}
+
+#[test]
+fn a_lease_is_kept_while_all_workers_of_the_runtime_are_blocked() {
+    a_lease_is_kept_while_all_workers_are_blocked(&threaded_runtime(), 2);
+}
+
+#[tokio::test]
+async fn a_body_that_runs_for_longer_than_its_ttl_holds_the_lock_all_the_time() {
+    const TTL: Duration = ms(3000);
+    #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
+    async fn long(locks: &LockManager) -> Result<Instant, LockError> {
+        let begun = Instant::now();
+        while begun.elapsed() < TTL + ms(600) {
+            assert!(lease_here().is_held());
+            tokio::time::sleep(ms(10)).await;
+        }
+        Ok(Instant::now())
+    }
+    each_backend(async |fixture| {
+        let others_never_get_it = async {
+            eventually("the body has begun", BELOW_DEFAULT_WAIT, async || {
+                held(fixture.manager(), "job").await
+            })
+            .await;
+            loop {
+                let attempt = fixture.another_manager().lock("job").try_acquire().await.unwrap();
+                if attempt.is_some() {
+                    return Instant::now();
+                }
+                tokio::time::sleep(ms(10)).await;
+            }
+        };
+        let (ended, taken) = tokio::join!(long(fixture.manager()), others_never_get_it);
+        assert!(taken >= ended.unwrap(), "somebody else got the lock while the body ran");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lease_survives_an_executor_that_is_blocked_for_longer_than_the_ttl() {
+    #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
+    async fn blocks(locks: &LockManager) -> Result<bool, LockError> {
+        // Blocks the only thread of this runtime.
+        std::thread::sleep(ms(3600));
+        Ok(lease_here().is_held())
+    }
+    each_backend(async |fixture: Fixture| assert!(blocks(fixture.manager()).await.unwrap())).await;
+}
+
+#[tokio::test]
+async fn many_leases_are_renewed_side_by_side() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        let hold = |number: u32| {
+            locks
+                .lock(format!("job:{number}"))
+                .ttl(ms(4000))
+                .renew_every(ms(400))
+                .acquire()
+        };
+        let guards: Vec<_> = futures_util::future::join_all((0..100).map(hold)).await;
+        let guards: Vec<_> = guards.into_iter().map(Result::unwrap).collect();
+        let begun = Instant::now();
+        while begun.elapsed() < ms(4600) {
+            assert!(guards.iter().all(|guard| guard.lease().is_held()));
+            tokio::time::sleep(ms(20)).await;
+        }
+        // One after the other: each has a second for its reply, also on a busy machine.
+        for guard in guards {
+            guard.release().await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn all_locks_are_renewed() {
+    each_backend(async |fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let guard = one.lock_all(["a", "b"]).ttl(ms(3_000)).acquire().await.unwrap();
+        tokio::time::sleep(ms(3_500)).await;
+        assert!(guard.lease().is_held());
+        assert!(held(two, "a").await && held(two, "b").await);
+    })
+    .await;
+}
