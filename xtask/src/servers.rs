@@ -63,9 +63,9 @@ const SERVERS: [(&str, Source, &[&str]); 10] = [
         Source::CondaForge("redis-server=6.2.6"),
         &[
             // It looks for replicas before a command and not before the writes of a script.
-            "rejected_requests::a_master_with_too_few_replicas",
+            "rejected_requests::master_with_too_few_replicas",
             // It answers too seldom while it loads, and cannot be told to do so more often.
-            "rejected_requests::a_server_that_is_still_loading",
+            "rejected_requests::server_loading_data",
         ],
     ),
     ("postgres-18", Source::CondaForge("postgresql=18.6"), &[]),

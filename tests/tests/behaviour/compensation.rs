@@ -34,7 +34,7 @@ async fn ship(locks: LockManager, id: u64, gate: Gate, log: Log) -> Result<Outco
 }
 
 #[tokio::test]
-async fn the_compensation_runs_once_and_after_the_body_was_dropped() {
+async fn compensation_runs_once_after_body_drop_and_supplies_output() {
     each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
@@ -59,7 +59,7 @@ async fn note(compensated: Count) -> Result<(), BodyError> {
 }
 
 #[tokio::test]
-async fn there_is_no_compensation_for_a_body_that_ends_by_itself_in_whatever_way() {
+async fn no_compensation_after_return_error_panic_or_cancellation() {
     let fixture = Fixture::memory().await;
     for how in ENDS {
         let (compensated, gate) = (Count::default(), Gate::default());
@@ -71,7 +71,7 @@ async fn there_is_no_compensation_for_a_body_that_ends_by_itself_in_whatever_way
 }
 
 #[tokio::test]
-async fn there_is_no_compensation_for_a_call_that_was_refused() {
+async fn no_compensation_after_conflict() {
     let fixture = Fixture::memory().await;
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
     let compensated = Count::default();
@@ -83,7 +83,7 @@ async fn there_is_no_compensation_for_a_call_that_was_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_error_of_the_compensation_is_the_functions_error() {
+async fn compensation_error_becomes_function_error() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = breaks(), manager = locks)]
     async fn endless(locks: &LockManager) -> Result<(), BodyError> {
         std::future::pending().await
@@ -101,7 +101,7 @@ async fn why(reason: LostReason) -> Result<LostReason, LockError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_compensation_learns_that_max_hold_was_over() {
+async fn compensation_receives_max_hold_reason() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "200ms", max_hold = "3200ms", compensate = why(reason), manager = locks)]
     async fn held_too_long(locks: &LockManager) -> Result<LostReason, LockError> {
         std::future::pending().await
@@ -118,7 +118,7 @@ async fn endless(locks: LockManager, gate: Gate) -> Result<LostReason, LockError
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_compensation_learns_that_another_took_the_lock() {
+async fn compensation_receives_taken_reason() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(endless(fixture.manager().clone(), gate.clone()));
@@ -133,7 +133,7 @@ async fn the_compensation_learns_that_another_took_the_lock() {
 }
 
 #[tokio::test]
-async fn the_compensation_learns_that_the_manager_was_shut_down() {
+async fn compensation_receives_shutdown_reason() {
     let locks = LockManager::in_memory();
     let gate = Gate::default();
     let call = spawn(endless(locks.clone(), gate.clone()));
@@ -144,7 +144,7 @@ async fn the_compensation_learns_that_the_manager_was_shut_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
+async fn compensation_arguments_are_cloned_before_body_starts() {
     #[derive(Clone)]
     struct Basket(Vec<u8>);
 
@@ -164,7 +164,7 @@ async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_compensation_does_not_name_need_not_be_clone() {
+async fn parameters_unused_by_compensation_need_no_clone() {
     struct Unique(u8);
 
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = give_up(), manager = locks)]
@@ -181,7 +181,7 @@ async fn what_the_compensation_does_not_name_need_not_be_clone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_compensation_runs_without_a_lease() {
+async fn compensation_has_no_current_lease() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = looks(), manager = locks)]
     async fn expires(locks: &LockManager) -> Result<bool, LockError> {
         std::future::pending().await
@@ -196,7 +196,7 @@ async fn the_compensation_runs_without_a_lease() {
 }
 
 #[tokio::test]
-async fn the_compensation_runs_without_the_lock() {
+async fn lock_is_released_before_compensation_ends() {
     // The key itself would live for a minute: whether it is free does not hang on its expiry.
     #[distributed_lock(key = "job", ttl = "60s", compensate = takes(others), manager = locks)]
     async fn endless(locks: LockManager, others: LockManager, gate: Gate) -> Result<bool, LockError> {
@@ -220,7 +220,7 @@ async fn the_compensation_runs_without_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_compensation_that_is_dropped_does_not_run_again() {
+async fn cancelled_compensation_does_not_run_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = hangs(begun), manager = locks)]
     async fn expires(locks: LockManager, begun: Count) -> Result<(), LockError> {
         std::future::pending().await
@@ -243,7 +243,7 @@ async fn a_compensation_that_is_dropped_does_not_run_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_finished_before_its_lease_would_have_been_lost_keeps_its_output() {
+async fn no_compensation_when_ttl_passes_after_body_finished() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = note_one(again), manager = locks)]
     async fn quick(locks: &LockManager, again: Count) -> Result<u8, LockError> {
         Ok(1)

@@ -42,7 +42,7 @@ async fn all_are_told(locks: &LockManager, holder: &str) {
 }
 
 #[tokio::test]
-async fn a_conflict_names_the_holder_and_its_remaining_time() {
+async fn conflict_reports_holder_and_remaining_ttl() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").ttl(TTL).acquire().await.unwrap();
         all_are_told(fixture.manager(), "two").await;
@@ -53,7 +53,7 @@ async fn a_conflict_names_the_holder_and_its_remaining_time() {
 }
 
 #[tokio::test]
-async fn a_conflict_on_redlock_servers_names_the_holder_of_the_majority() {
+async fn redlock_conflict_reports_holder_and_remaining_ttl() {
     let group = RedlockGroup::start(3);
     let connect = async |owner: &str| {
         let builder = LockManager::builder().url(group.url()).owner(owner);
@@ -65,7 +65,7 @@ async fn a_conflict_on_redlock_servers_names_the_holder_of_the_majority() {
 }
 
 #[tokio::test]
-async fn a_conflict_with_a_foreign_client_has_a_holder_without_a_label() {
+async fn conflict_with_foreign_client_reports_empty_owner() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:job", "c0ffee", "NX", "PX", "60000"]);
@@ -77,7 +77,7 @@ async fn a_conflict_with_a_foreign_client_has_a_holder_without_a_label() {
 }
 
 #[tokio::test]
-async fn a_waiter_behind_others_learns_the_last_holder() {
+async fn conflict_behind_another_waiter_reports_holder() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let held = locks.lock("job").ttl(TTL).acquire().await.unwrap();

@@ -11,7 +11,7 @@ use crate::support::key_here;
 const TTL: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn outside_a_body_there_is_no_current_lease() {
+async fn current_is_none_before_and_after_body() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -25,19 +25,19 @@ async fn outside_a_body_there_is_no_current_lease() {
 }
 
 #[test]
-fn outside_a_runtime_there_is_no_current_lease() {
+fn current_is_none_outside_runtime() {
     assert!(current().is_none());
 }
 
 #[tokio::test]
-async fn a_guard_makes_no_current_lease() {
+async fn guard_does_not_set_current() {
     let locks = LockManager::in_memory();
     let _guard = locks.lock("job").acquire().await.unwrap();
     assert!(current().is_none());
 }
 
 #[tokio::test]
-async fn inside_a_body_the_current_lease_is_its_holds() {
+async fn current_returns_lease_of_enclosing_body() {
     #[distributed_lock(key = "order:<id>", ttl = "20s", manager = locks)]
     async fn body(locks: &LockManager, id: &str) -> Result<(), LockError> {
         let lease = current().unwrap();
@@ -53,7 +53,7 @@ async fn inside_a_body_the_current_lease_is_its_holds() {
 }
 
 #[tokio::test]
-async fn what_a_body_calls_sees_the_bodys_lease_before_and_after_every_await() {
+async fn current_is_visible_in_callees_across_awaits() {
     async fn deep(levels: u32) {
         assert_eq!(key_here(), "job");
         tokio::task::yield_now().await;
@@ -76,7 +76,7 @@ async fn what_a_body_calls_sees_the_bodys_lease_before_and_after_every_await() {
 }
 
 #[tokio::test]
-async fn inside_nested_bodies_the_current_lease_is_the_innermost() {
+async fn current_returns_innermost_lease() {
     #[distributed_lock(key = "inner", manager = locks)]
     async fn inner(locks: &LockManager) -> Result<String, LockError> {
         tokio::task::yield_now().await;
@@ -98,7 +98,7 @@ async fn inside_nested_bodies_the_current_lease_is_the_innermost() {
 }
 
 #[tokio::test]
-async fn what_a_body_drops_sees_the_bodys_lease() {
+async fn current_is_visible_in_destructors_of_body() {
     struct Looks<'a>(&'a mut bool);
     impl Drop for Looks<'_> {
         fn drop(&mut self) {
@@ -118,7 +118,7 @@ async fn what_a_body_drops_sees_the_bodys_lease() {
 }
 
 #[tokio::test]
-async fn a_lease_that_leaves_its_body_is_not_held_any_more() {
+async fn lease_is_not_held_after_its_body_ends() {
     let locks = LockManager::in_memory();
     let body = async { current().unwrap() };
     let lease = locks.lock("job").run(body).await.unwrap();
@@ -129,7 +129,7 @@ async fn a_lease_that_leaves_its_body_is_not_held_any_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_that_move_between_threads_keep_their_own_lease() {
+async fn current_follows_body_across_threads() {
     #[distributed_lock(key = "job:<id>", manager = locks)]
     async fn body(locks: LockManager, id: usize) -> Result<(), LockError> {
         let own = format!("job:{id}");
@@ -147,7 +147,7 @@ async fn bodies_that_move_between_threads_keep_their_own_lease() {
 }
 
 #[tokio::test]
-async fn after_a_panic_the_surrounding_lease_is_what_it_was() {
+async fn current_is_restored_after_panic() {
     use futures_util::FutureExt as _;
     use std::panic::AssertUnwindSafe;
 

@@ -93,7 +93,7 @@ fn witnesses(fixture: &Fixture, log: &Log) -> impl Fn(&'static str) -> Witness {
 }
 
 #[tokio::test]
-async fn locals_and_parameters_are_dropped_under_the_lock_however_the_body_ends() {
+async fn locals_and_parameters_drop_before_release() {
     each_backend(async |fixture| {
         for ends in ENDS {
             let (gate, log) = (Gate::default(), Log::default());
@@ -117,7 +117,7 @@ async fn locals_and_parameters_are_dropped_under_the_lock_however_the_body_ends(
 }
 
 #[tokio::test]
-async fn the_unbound_parts_of_a_pattern_are_dropped_under_the_lock_however_the_body_ends() {
+async fn unbound_pattern_parts_drop_before_release() {
     let fixture = Fixture::memory().await;
     for ends in ENDS {
         let (gate, log) = (Gate::default(), Log::default());
@@ -141,7 +141,7 @@ async fn the_unbound_parts_of_a_pattern_are_dropped_under_the_lock_however_the_b
 }
 
 #[tokio::test]
-async fn a_receiver_by_value_is_dropped_under_the_lock_however_the_body_ends() {
+async fn by_value_receiver_drops_before_release() {
     let fixture = Fixture::memory().await;
     for ends in ENDS {
         let (gate, log) = (Gate::default(), Log::default());
@@ -156,7 +156,7 @@ async fn a_receiver_by_value_is_dropped_under_the_lock_however_the_body_ends() {
 }
 
 #[tokio::test]
-async fn with_a_compensation_the_order_is_the_same() {
+async fn parameters_drop_before_release_with_compensation() {
     let fixture = Fixture::memory().await;
     for ends in ENDS {
         let (gate, log) = (Gate::default(), Log::default());
@@ -175,7 +175,7 @@ async fn with_a_compensation_the_order_is_the_same() {
 }
 
 #[tokio::test]
-async fn what_the_body_of_run_owns_is_dropped_under_the_lock_however_it_ends() {
+async fn captures_of_run_body_drop_before_release() {
     each_backend(async |fixture| {
         for ends in ENDS {
             let (gate, log) = (Gate::default(), Log::default());
@@ -199,7 +199,7 @@ async fn what_the_body_of_run_owns_is_dropped_under_the_lock_however_it_ends() {
 }
 
 #[tokio::test]
-async fn parameters_of_a_call_that_is_dropped_before_its_first_poll_are_dropped_too() {
+async fn unpolled_call_drops_parameters_without_locking() {
     let fixture = Fixture::memory().await;
     let log = Log::default();
     let witness = witnesses(&fixture, &log);
@@ -213,7 +213,7 @@ async fn parameters_of_a_call_that_is_dropped_before_its_first_poll_are_dropped_
 }
 
 #[tokio::test]
-async fn a_body_that_a_shutdown_stops_is_dropped_under_the_lock() {
+async fn body_stopped_by_shutdown_drops_before_release() {
     each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let witness = witnesses(&fixture, &log);
@@ -245,7 +245,7 @@ async fn at_most(locks: LockManager, local: Witness, used: Witness) -> Result<()
 }
 
 #[tokio::test]
-async fn a_body_that_max_hold_ends_is_dropped_under_the_lock() {
+async fn body_stopped_by_max_hold_drops_before_release() {
     let fixture = Fixture::memory().await;
     let log = Log::default();
     let witness = witnesses(&fixture, &log);

@@ -51,7 +51,7 @@ fn shop() -> Shop {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_duration_is_evaluated_for_each_call() {
+async fn duration_expression_is_evaluated_for_each_call() {
     let shop = shop();
     for ttl in [HOUR, 2 * HOUR] {
         let settings = Settings {
@@ -72,7 +72,7 @@ async fn a_duration_is_evaluated_for_each_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_may_wait_for_as_long_as_it_takes() {
+async fn wait_forever_outlasts_long_holder() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "forever", manager = locks)]
     async fn ship(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -88,7 +88,7 @@ async fn a_call_may_wait_for_as_long_as_it_takes() {
 }
 
 #[test]
-fn a_hundred_years_are_what_the_compiler_takes_for_them() {
+fn hundred_year_literal_is_valid_at_run_time() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "100years", max_hold = "100years", manager = locks)]
     async fn ship(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -104,7 +104,7 @@ async fn stored_for(#[state] locks: &LockManager, hours: u64) -> Result<Outcome<
 }
 
 #[tokio::test]
-async fn a_job_is_tried_again_after_its_delay() {
+async fn delay_expression_schedules_job_and_is_validated() {
     let locks = LockManager::in_memory();
     let _guard = locks.lock("stored").acquire().await.unwrap();
     let ticket = stored_for(&locks, 5).await.unwrap().ticket().unwrap();
@@ -138,7 +138,7 @@ async fn with_setting(#[state] replica: &Replica) -> Result<Outcome<()>, LockErr
 }
 
 #[tokio::test]
-async fn a_job_outlives_a_worker_whose_setting_cannot_work() {
+async fn worker_with_invalid_ttl_does_not_consume_job_attempt() {
     let locks = LockManager::in_memory();
     let replica = |ttl| Replica {
         locks: locks.clone(),

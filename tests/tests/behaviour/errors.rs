@@ -7,7 +7,7 @@ use lock_tests::Fixture;
 use lock_tests::common::{ms, soon};
 
 #[tokio::test]
-async fn the_text_of_a_conflict_names_the_key() {
+async fn conflict_message_names_key() {
     let fixture = Fixture::memory().await;
     let _held = fixture.another_manager().lock("job:a b").acquire().await.unwrap();
     let request = fixture.manager().lock("job:a b").wait(Duration::ZERO);
@@ -23,7 +23,7 @@ fn assert_helpful(error: &LockError, names: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_text_of_a_loss_names_the_key_and_the_cause() {
+async fn lost_message_names_key_and_reason() {
     let locks = LockManager::in_memory();
     let lock = locks.lock("job:7").ttl(ms(1000)).never_renew();
     let error = soon("it expires", lock.run(std::future::pending::<()>()))
@@ -38,7 +38,7 @@ async fn the_text_of_a_loss_names_the_key_and_the_cause() {
 }
 
 #[tokio::test]
-async fn the_text_of_a_refused_reentry_names_the_key_and_the_option() {
+async fn reentered_message_names_key_and_option() {
     let locks = LockManager::in_memory();
     let body = async { locks.lock("job:7").acquire().await.map(|_| ()).unwrap_err() };
     let error = locks.lock("job:7").run(body).await.unwrap();
@@ -47,7 +47,7 @@ async fn the_text_of_a_refused_reentry_names_the_key_and_the_option() {
 }
 
 #[tokio::test]
-async fn the_text_of_a_shut_down_manager_names_the_key() {
+async fn shut_down_message_names_key() {
     let locks = LockManager::in_memory();
     locks.shutdown(Duration::ZERO).await;
     let error = locks.lock("job:7").acquire().await.unwrap_err();
@@ -56,7 +56,7 @@ async fn the_text_of_a_shut_down_manager_names_the_key() {
 }
 
 #[tokio::test]
-async fn the_text_of_a_bad_option_names_it() {
+async fn invalid_option_message_names_option() {
     let locks = LockManager::in_memory();
     let error = locks.lock("job:7").ttl(ms(10)).acquire().await.unwrap_err();
     let text = error.to_string();
@@ -70,7 +70,7 @@ async fn the_text_of_a_bad_option_names_it() {
 }
 
 #[tokio::test]
-async fn the_text_of_a_key_of_another_type_names_it_and_what_it_is() {
+async fn wrong_type_message_names_key() {
     let fixture = Fixture::redis().await;
     fixture.server().unwrap().cli(&["RPUSH", "lock:job:7", "a"]);
     let error = fixture.manager().lock("job:7").acquire().await.unwrap_err();
@@ -78,7 +78,7 @@ async fn the_text_of_a_key_of_another_type_names_it_and_what_it_is() {
 }
 
 #[tokio::test]
-async fn an_invalid_key_is_a_variant_of_its_own() {
+async fn overlong_key_returns_invalid_key() {
     let error = Key::new("k".repeat(1025)).unwrap_err();
     assert!(matches!(error, LockError::InvalidKey { .. }), "{error:?}");
     assert!(
@@ -88,7 +88,7 @@ async fn an_invalid_key_is_a_variant_of_its_own() {
 }
 
 #[test]
-fn an_error_crosses_threads_and_fits_into_a_box() {
+fn lock_error_is_send_sync_and_boxable() {
     fn fits<E: std::error::Error + Send + Sync + 'static>() {}
     fits::<LockError>();
     let boxed: Box<dyn std::error::Error + Send + Sync> = Key::new("k".repeat(2000)).unwrap_err().into();
@@ -96,14 +96,14 @@ fn an_error_crosses_threads_and_fits_into_a_box() {
 }
 
 #[tokio::test]
-async fn an_error_names_only_what_it_is_about() {
+async fn url_error_has_no_key_or_lost_reason() {
     let error = LockManager::connect("nonsense://").await.unwrap_err();
     assert!(error.key().is_none());
     assert!(error.lost_reason().is_none());
 }
 
 /// Error types of other crates, for which nobody can write `From<LockError>`.
-mod of_other_crates {
+mod foreign_error_types {
     use super::*;
     use std::io;
 
@@ -139,7 +139,7 @@ mod of_other_crates {
     }
 
     #[tokio::test]
-    async fn an_error_is_made_as_the_attribute_says() {
+    async fn error_option_converts_lock_error() {
         let locks = LockManager::in_memory();
         assert_eq!(by_function(&locks).await.unwrap(), 1);
         assert_eq!(by_closure(&locks).await.unwrap(), 1);
@@ -163,7 +163,7 @@ mod of_other_crates {
 }
 
 #[test]
-fn users_can_create_the_errors_that_they_handle() {
+fn users_can_construct_conflict_lost_and_unavailable() {
     let (conflict, lost) = (
         LockError::conflict("a"),
         LockError::lost("a", lock_runtime::LostReason::Taken),

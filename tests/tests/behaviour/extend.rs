@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 const TTL: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn extend_revives_no_lost_or_released_lease() {
+async fn extend_fails_on_lost_or_released_lease() {
     each_backend(async |fixture: Fixture| {
         let acquire = || fixture.manager().lock("job").ttl(TTL).never_renew().acquire();
         let guard = acquire().await.unwrap();
@@ -43,7 +43,7 @@ async fn lease_expires_one_ttl_after_last_extend() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn extend_asks_the_backend_even_if_no_time_has_passed() {
+async fn extend_contacts_backend_even_if_no_time_has_passed() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").acquire().await.unwrap();
     guard.extend().await.unwrap();
@@ -52,7 +52,7 @@ async fn extend_asks_the_backend_even_if_no_time_has_passed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn extend_does_not_pass_max_hold() {
+async fn extend_does_not_exceed_max_hold() {
     let request = LockManager::in_memory().lock("job").ttl(TTL).never_renew();
     let guard = request.max_hold(TTL + TTL / 4).acquire().await.unwrap();
     sleep(TTL / 2).await;

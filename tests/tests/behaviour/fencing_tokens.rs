@@ -16,7 +16,7 @@ fn assert_grows(fences: &[Fence]) {
 }
 
 #[tokio::test]
-async fn fences_grow_with_every_hold_of_a_key_by_whatever_manager() {
+async fn fencing_tokens_increase_across_managers() {
     each_backend(async |fixture| {
         let mut fences = Vec::new();
         for _ in 0..20 {
@@ -32,7 +32,7 @@ async fn fences_grow_with_every_hold_of_a_key_by_whatever_manager() {
 }
 
 #[tokio::test]
-async fn fences_grow_after_an_expiry_and_after_an_operator_freed_the_lock() {
+async fn fencing_tokens_increase_after_expiry_and_force_release() {
     each_backend(async |fixture| {
         let request = fixture.manager().lock("job").ttl(ms(1000)).never_renew();
         let first = request.acquire().await.unwrap();
@@ -46,7 +46,7 @@ async fn fences_grow_after_an_expiry_and_after_an_operator_freed_the_lock() {
 }
 
 #[tokio::test]
-async fn a_fence_is_not_changed_by_a_renewal() {
+async fn renewal_keeps_fencing_token() {
     each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(10_000)).renew_every(ms(50));
         let guard = lock.acquire().await.unwrap();
@@ -58,7 +58,7 @@ async fn a_fence_is_not_changed_by_a_renewal() {
 }
 
 #[tokio::test]
-async fn a_fence_is_a_plain_ordered_number() {
+async fn fence_orders_converts_and_displays_like_u64() {
     let (low, high) = (Fence::from(7), Fence::from(1_000));
     assert!(low < high);
     assert_eq!(low.max(high), high);
@@ -71,7 +71,7 @@ async fn a_fence_is_a_plain_ordered_number() {
 }
 
 #[tokio::test]
-async fn a_fence_fits_a_signed_database_column() {
+async fn fencing_token_fits_i64() {
     each_backend(async |fixture| {
         let fence = fence(fixture.manager()).await.unwrap();
         assert!(i64::try_from(fence.get()).is_ok(), "{fence}");
@@ -80,7 +80,7 @@ async fn a_fence_fits_a_signed_database_column() {
 }
 
 #[tokio::test]
-async fn fences_grow_when_many_tasks_take_turns() {
+async fn fencing_tokens_increase_under_contention() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
     async fn note(locks: LockManager, notes: std::sync::Arc<std::sync::Mutex<Vec<Fence>>>) -> Result<(), LockError> {
         notes.lock().unwrap().push(lease_here().fence());

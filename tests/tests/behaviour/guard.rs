@@ -8,7 +8,7 @@ use lock_tests::{Fixture, SOON, each_backend};
 use tokio::time::Instant;
 
 #[tokio::test]
-async fn a_guard_holds_the_lock_until_it_is_released() {
+async fn guard_holds_lock_until_released() {
     each_backend(async |fixture| {
         let guard = fixture.manager().lock("job").acquire().await.unwrap();
         let lease = guard.lease().clone();
@@ -23,7 +23,7 @@ async fn a_guard_holds_the_lock_until_it_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_release_of_a_lock_that_expired_is_an_error() {
+async fn release_after_expiry_returns_lost() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").ttl(ms(1000)).never_renew().acquire().await.unwrap();
     assert_eq!(soon("it expires", guard.lease().lost()).await, LostReason::Expired);
@@ -34,7 +34,7 @@ async fn the_release_of_a_lock_that_expired_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_release_of_a_lock_that_is_gone_is_an_error_even_before_a_renewal_noticed() {
+async fn release_of_missing_lock_returns_lost() {
     each_backend(async |fixture| {
         // The first renewal would be after 20 s.
         let lock = fixture.manager().lock("job").ttl(Duration::from_secs(60));
@@ -48,7 +48,7 @@ async fn the_release_of_a_lock_that_is_gone_is_an_error_even_before_a_renewal_no
 }
 
 #[tokio::test]
-async fn the_release_of_a_lock_that_another_took_is_an_error_and_leaves_it_alone() {
+async fn release_of_taken_lock_returns_lost_and_keeps_new_holder() {
     each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(Duration::from_secs(60));
         let guard = lock.acquire().await.unwrap();
@@ -77,7 +77,7 @@ impl<T: Clone> Probe<T> {
 }
 
 #[test]
-fn a_guard_cannot_be_released_twice() {
+fn guard_cannot_be_released_twice() {
     // `release` takes the guard, and there is no second one.
     async fn release(guard: LockGuard) -> Result<(), LockError> {
         LockGuard::release(guard).await
@@ -88,7 +88,7 @@ fn a_guard_cannot_be_released_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_waits_for_the_holder_at_most_wait() {
+async fn acquire_conflicts_when_wait_ends() {
     let fixture = Fixture::memory().await;
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
     let begun = Instant::now();
@@ -98,7 +98,7 @@ async fn acquire_waits_for_the_holder_at_most_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_waits_for_the_managers_default_unless_the_call_has_its_own() {
+async fn acquire_uses_default_wait_of_manager() {
     let fixture = Fixture::memory().await;
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
     let locks = fixture.builder().default_wait(ms(500)).connect().await.unwrap();
@@ -109,7 +109,7 @@ async fn acquire_waits_for_the_managers_default_unless_the_call_has_its_own() {
 }
 
 #[tokio::test]
-async fn acquire_without_wait_does_not_wait() {
+async fn zero_wait_acquire_conflicts_at_once() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
         let lock = fixture.manager().lock("job").wait(Duration::ZERO);
@@ -119,7 +119,7 @@ async fn acquire_without_wait_does_not_wait() {
 }
 
 #[tokio::test]
-async fn try_acquire_never_waits_for_a_holder() {
+async fn try_acquire_ignores_wait() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
         let lock = fixture.manager().lock("job").wait(Duration::from_secs(60));
@@ -129,7 +129,7 @@ async fn try_acquire_never_waits_for_a_holder() {
 }
 
 #[tokio::test]
-async fn run_gives_the_bodys_output_whatever_it_is() {
+async fn run_returns_body_output_unchanged() {
     let locks = LockManager::in_memory();
     let lock = || locks.lock("job");
     assert_eq!(lock().run(async { 5 }).await.unwrap(), 5);
@@ -138,7 +138,7 @@ async fn run_gives_the_bodys_output_whatever_it_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_does_what_the_attribute_does() {
+async fn run_holds_lock_and_reports_loss_and_conflict() {
     let fixture = Fixture::memory().await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let body = async {
@@ -172,7 +172,7 @@ async fn run_does_what_the_attribute_does() {
 }
 
 #[tokio::test]
-async fn a_request_has_the_managers_ttl_unless_it_has_its_own() {
+async fn ttl_defaults_to_manager_setting() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn by_default(locks: &LockManager) -> Result<Duration, LockError> {
         Ok(lease_here().remaining())
@@ -197,7 +197,7 @@ async fn a_request_has_the_managers_ttl_unless_it_has_its_own() {
 }
 
 #[tokio::test]
-async fn an_option_that_makes_no_sense_is_an_error_of_its_own() {
+async fn out_of_range_options_return_invalid_option() {
     let locks = LockManager::in_memory();
     let lock = || locks.lock("job");
     let requests: [(&str, LockRequest); 6] = [
@@ -220,7 +220,7 @@ async fn an_option_that_makes_no_sense_is_an_error_of_its_own() {
 }
 
 #[tokio::test]
-async fn the_smallest_and_the_greatest_options_work() {
+async fn minimum_and_maximum_option_values_are_accepted() {
     each_backend(async |fixture| {
         let lock = || fixture.manager().lock("job");
         let century = Duration::from_secs(100 * 365 * 86_400);
@@ -242,7 +242,7 @@ async fn the_smallest_and_the_greatest_options_work() {
 }
 
 #[tokio::test]
-async fn an_option_that_does_not_fit_the_managers_ttl_is_an_error_of_its_own() {
+async fn options_are_validated_against_default_ttl() {
     #[distributed_lock(key = "job", renew = "20s", manager = locks)]
     async fn renews(locks: &LockManager) -> Result<(), LockError> {
         Ok(())

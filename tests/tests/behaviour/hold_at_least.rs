@@ -29,7 +29,7 @@ async fn taken_until(fixture: &Fixture, key: &str) -> Instant {
 }
 
 #[tokio::test]
-async fn the_lock_stays_taken_for_hold_at_least_however_the_body_ended() {
+async fn lock_stays_held_for_minimum_however_body_ends() {
     each_backend(async |fixture| {
         let one = async |ends: End| {
             let (gate, before) = (Gate::default(), Instant::now());
@@ -49,7 +49,7 @@ async fn the_lock_stays_taken_for_hold_at_least_however_the_body_ended() {
 }
 
 #[tokio::test]
-async fn nobody_gets_the_lock_meanwhile() {
+async fn hold_at_least_blocks_every_manager_after_body_ends() {
     #[distributed_lock(key = "job", ttl = "30s", hold_at_least = "20s", manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), BodyError> {
         Ok(())
@@ -65,7 +65,7 @@ async fn nobody_gets_the_lock_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hold_at_least_counts_from_the_acquisition_and_not_from_the_end_of_the_body() {
+async fn hold_at_least_counts_from_acquire() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(job(fixture.manager().clone(), gate.clone(), End::Returns));
@@ -80,7 +80,7 @@ async fn hold_at_least_counts_from_the_acquisition_and_not_from_the_end_of_the_b
 }
 
 #[tokio::test]
-async fn an_operator_can_end_hold_at_least() {
+async fn force_release_ends_hold_at_least() {
     each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(30_000)).hold_at_least(ms(20_000));
         drop(lock.acquire().await.unwrap());
@@ -92,7 +92,7 @@ async fn an_operator_can_end_hold_at_least() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hold_at_least_counts_for_a_body_that_max_hold_ended() {
+async fn hold_at_least_applies_after_max_hold() {
     #[distributed_lock(key = "job", ttl = "3s", max_hold = "3s", hold_at_least = "4500ms", manager = locks)]
     async fn endless(locks: &LockManager) -> Result<(), BodyError> {
         std::future::pending().await
@@ -123,7 +123,7 @@ async fn taken_for_the_rest_only(manager: &LockManager, key: &str) {
 }
 
 #[tokio::test]
-async fn a_guard_dropped_in_a_plain_thread_keeps_the_lock_for_the_rest() {
+async fn hold_at_least_applies_to_guard_dropped_on_plain_thread() {
     each_backend(async |fixture| {
         let request = fixture.manager().lock("job").ttl(TTL).hold_at_least(MINIMUM);
         let guard = request.acquire().await.unwrap();
@@ -135,7 +135,7 @@ async fn a_guard_dropped_in_a_plain_thread_keeps_the_lock_for_the_rest() {
 }
 
 #[test]
-fn a_guard_that_outlives_its_runtime_keeps_the_lock_for_the_rest() {
+fn hold_at_least_applies_to_guard_that_outlives_runtime() {
     let locks = LockManager::in_memory();
     let request = locks.lock("job").ttl(TTL).hold_at_least(MINIMUM);
     let guard = runtime().block_on(request.acquire()).unwrap();
@@ -144,7 +144,7 @@ fn a_guard_that_outlives_its_runtime_keeps_the_lock_for_the_rest() {
 }
 
 #[tokio::test]
-async fn a_run_on_a_runtime_without_timers_keeps_the_lock_for_the_rest() {
+async fn hold_at_least_applies_on_runtime_without_timers() {
     each_backend(async |fixture| {
         let request = fixture.manager().lock("job").ttl(TTL).hold_at_least(MINIMUM);
         let bare = move || {
@@ -159,7 +159,7 @@ async fn a_run_on_a_runtime_without_timers_keeps_the_lock_for_the_rest() {
 }
 
 #[tokio::test]
-async fn no_renewal_in_the_moment_of_a_release_keeps_the_lock_for_longer() {
+async fn renewal_racing_release_does_not_prolong_hold_at_least() {
     const ROUNDS: u64 = 60;
     const HOLDS: u32 = 50;
     let locks = LockManager::in_memory();

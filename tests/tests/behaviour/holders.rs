@@ -22,7 +22,7 @@ async fn keys(locks: &LockManager, prefix: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_held_lock_whose_key_begins_so_is_listed_once() {
+async fn holders_lists_each_lock_with_prefix_once() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let mut guards = Vec::new();
@@ -58,7 +58,7 @@ async fn every_held_lock_whose_key_begins_so_is_listed_once() {
 }
 
 #[tokio::test]
-async fn a_holder_has_the_function_the_owner_and_the_time_of_its_request() {
+async fn holder_reports_function_owner_and_start_time() {
     #[distributed_lock(key = "order:<id>", manager = locks)]
     async fn ship(locks: &LockManager, id: u32, gate: &Gate) -> Result<(), LockError> {
         gate.pass().await;
@@ -88,7 +88,7 @@ async fn a_holder_has_the_function_the_owner_and_the_time_of_its_request() {
 }
 
 #[tokio::test]
-async fn a_request_has_the_name_that_it_was_given_or_that_of_its_source_file() {
+async fn holder_function_is_request_name_or_source_file() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let _named = locks.lock("a").name("projector").acquire().await.unwrap();
@@ -101,7 +101,7 @@ async fn a_request_has_the_name_that_it_was_given_or_that_of_its_source_file() {
 }
 
 #[tokio::test]
-async fn a_manager_knows_the_fences_of_its_own_locks() {
+async fn holder_shows_fencing_token_only_to_own_manager() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = locks.lock("job").acquire().await.unwrap();
@@ -116,7 +116,7 @@ async fn a_manager_knows_the_fences_of_its_own_locks() {
 }
 
 #[tokio::test]
-async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
+async fn holder_counts_waiters_per_process() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = one.lock("job").acquire().await.unwrap();
@@ -153,7 +153,7 @@ async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
 }
 
 #[tokio::test]
-async fn calls_that_gave_up_are_not_counted() {
+async fn timed_out_waiters_are_not_counted() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _guard = one.lock("job").acquire().await.unwrap();
@@ -170,7 +170,7 @@ async fn calls_that_gave_up_are_not_counted() {
 }
 
 #[tokio::test]
-async fn a_call_that_waited_holds_the_lock_since_it_got_it() {
+async fn holder_start_time_excludes_wait() {
     each_backend(async |fixture| {
         let guard = fixture.manager().lock("job").acquire().await.unwrap();
         let acquire = fixture.another_manager().lock("job").wait(TIMEOUT).acquire();
@@ -196,7 +196,7 @@ async fn a_call_that_waited_holds_the_lock_since_it_got_it() {
 }
 
 #[tokio::test]
-async fn a_closed_manager_lists_nothing() {
+async fn holders_fails_after_shutdown() {
     each_backend(async |fixture| {
         fixture.manager().shutdown(Duration::ZERO).await;
         let error = fixture.manager().holders("").next().await.unwrap().unwrap_err();
@@ -206,7 +206,7 @@ async fn a_closed_manager_lists_nothing() {
 }
 
 #[tokio::test]
-async fn the_holder_is_told_who_released_its_lock_by_force() {
+async fn force_release_logs_operator_name_at_holder() {
     each_backend(async |fixture| {
         let traces = Traces::of_process();
         // One loses its lease at a renewal, the other one finds out at its release.
@@ -236,7 +236,7 @@ async fn the_holder_is_told_who_released_its_lock_by_force() {
 }
 
 #[tokio::test]
-async fn a_text_that_is_no_lock_shows_no_label() {
+async fn foreign_values_are_listed_without_labels() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:a", "{\"password\": \"top secret\"}"]);

@@ -68,18 +68,18 @@ fn values() -> impl Strategy<Value = [String; 5]> {
 
 proptest! {
     #[test]
-    fn a_key_gives_back_the_values_that_made_it(values in values()) {
+    fn key_decodes_to_original_values(values in values()) {
         prop_assert_eq!(decoded(&key(&values)), values);
     }
 
     #[test]
-    fn a_key_is_the_template_with_each_value_encoded(values in values()) {
+    fn key_equals_template_with_encoded_values(values in values()) {
         let [a, b, c, d, e] = values.clone().map(|value| encoded(&value));
         prop_assert_eq!(key(&values), format!("p:{a}:{b}/{c}|{d}#{e}"));
     }
 
     #[test]
-    fn a_key_from_segments_is_the_encoded_segments_joined_with_colons(
+    fn from_segments_matches_reference_encoding(
         segments in proptest::collection::vec(value(), 1..6)
     ) {
         let expected: Vec<String> = segments.iter().map(|segment| encoded(segment)).collect();
@@ -87,14 +87,14 @@ proptest! {
     }
 
     #[test]
-    fn a_key_that_is_given_stays_as_it_is(text in "\\PC{1,40}") {
+    fn verbatim_key_is_unchanged(text in "\\PC{1,40}") {
         prop_assert_eq!(Key::from(text.as_str()).to_string(), text.as_str());
         prop_assert_eq!(Key::new(text.as_str()).unwrap().to_string(), text);
     }
 }
 
 #[tokio::test]
-async fn no_two_short_value_lists_of_one_template_make_one_key() {
+async fn distinct_short_values_never_produce_same_key() {
     let letters = ["a", ":", "%", "3", "A", "{"];
     let mut texts = vec![String::new()];
     for first in letters {

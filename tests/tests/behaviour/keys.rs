@@ -11,7 +11,7 @@ use crate::support::{errors_under_every_policy, key_here};
 const RAW: &str = "a b:c/d|e#f{g}%h<i>\u{e4}";
 
 #[tokio::test]
-async fn a_key_that_an_expression_gives_is_taken_as_it_is() {
+async fn key_expression_is_used_verbatim() {
     #[distributed_lock(key = name, manager = locks)]
     async fn by_str(locks: &LockManager, name: &str) -> Result<String, LockError> {
         Ok(key_here())
@@ -31,7 +31,7 @@ async fn a_key_that_an_expression_gives_is_taken_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_parameter_that_is_the_key_is_still_there_for_the_body() {
+async fn key_parameter_remains_usable_in_body() {
     #[distributed_lock(key = name, manager = locks)]
     async fn kept(locks: &LockManager, name: &str, other: String) -> Result<String, LockError> {
         Ok(format!("{name} {other}"))
@@ -41,7 +41,7 @@ async fn a_parameter_that_is_the_key_is_still_there_for_the_body() {
 }
 
 #[tokio::test]
-async fn a_key_given_to_the_manager_is_taken_as_it_is() {
+async fn key_passed_to_manager_is_used_verbatim() {
     let locks = LockManager::in_memory();
     for key in [Key::from(RAW), Key::from(RAW.to_owned()), Key::new(RAW).unwrap()] {
         let guard = locks.lock(key).acquire().await.unwrap();
@@ -52,7 +52,7 @@ async fn a_key_given_to_the_manager_is_taken_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_key_from_segments_is_encoded_and_joined_with_colons() {
+async fn from_segments_encodes_and_joins_with_colons() {
     assert_eq!(Key::from_segments(["order", "1:2", "3"]).to_string(), "order:1%3A2:3");
     assert_eq!(Key::from_segments(["order", "1", "2:3"]).to_string(), "order:1:2%3A3");
     assert_eq!(Key::from_segments(["", "a b", ""]).to_string(), ":a%20b:");
@@ -61,7 +61,7 @@ async fn a_key_from_segments_is_encoded_and_joined_with_colons() {
 }
 
 #[tokio::test]
-async fn a_key_displays_without_the_namespace() {
+async fn key_displays_without_namespace() {
     let builder = LockManager::builder().url("memory://").namespace("shop:");
     let locks = builder.connect().await.unwrap();
     let guard = locks.lock("order:1").acquire().await.unwrap();
@@ -69,7 +69,7 @@ async fn a_key_displays_without_the_namespace() {
 }
 
 #[tokio::test]
-async fn a_key_of_1024_bytes_is_good_and_one_of_1025_is_not() {
+async fn key_length_is_limited_to_1024_bytes() {
     each_backend(async |fixture| {
         let longest = "k".repeat(1024);
         assert_eq!(Key::new(longest.clone()).unwrap().as_str(), longest);
@@ -95,7 +95,7 @@ fn assert_invalid(error: LockError) {
 }
 
 #[tokio::test]
-async fn the_limit_counts_bytes_after_encoding() {
+async fn length_limit_counts_encoded_bytes() {
     #[distributed_lock(key = "k:<value>", manager = locks)]
     async fn of(locks: &LockManager, value: &str) -> Result<usize, LockError> {
         Ok(key_here().len())
@@ -111,14 +111,14 @@ async fn the_limit_counts_bytes_after_encoding() {
 }
 
 #[tokio::test]
-async fn the_namespace_does_not_count_towards_the_limit() {
+async fn length_limit_excludes_namespace() {
     let builder = LockManager::builder().url("memory://").namespace("n".repeat(100));
     let locks = builder.connect().await.unwrap();
     assert!(locks.lock("k".repeat(1024)).try_acquire().await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn the_key_is_computed_once_and_before_the_first_await() {
+async fn key_is_evaluated_once_on_first_poll() {
     fn counted(computed: &Count) -> &'static str {
         computed.add();
         "job"
@@ -145,7 +145,7 @@ async fn the_key_is_computed_once_and_before_the_first_await() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_bad_key_does_not_print_all_of_it() {
+async fn overlong_key_error_truncates_key() {
     let error = Key::new("k".repeat(100_000)).unwrap_err();
     let text = error.to_string();
     assert!(text.len() < 2_000, "{} bytes of text", text.len());
@@ -160,7 +160,7 @@ async fn the_error_for_a_bad_key_does_not_print_all_of_it() {
 }
 
 #[test]
-fn keys_and_fencing_tokens_are_plain_values_for_serde_and_sql() {
+fn key_and_fence_convert_for_serde_and_sql() {
     use lock_runtime::{Fence, Key};
 
     let pair = ("order:1".parse::<Key>().unwrap(), Fence::from(7));

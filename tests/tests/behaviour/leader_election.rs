@@ -28,7 +28,7 @@ async fn standby(locks: &LockManager) -> Leadership {
 }
 
 #[tokio::test]
-async fn after_a_resignation_the_standby_leads_and_the_campaign_is_over() {
+async fn resign_ends_campaign_and_promotes_standby() {
     each_backend(async |fixture| {
         let first = leader(fixture.manager()).await;
         let second = standby(fixture.another_manager()).await;
@@ -46,7 +46,7 @@ async fn after_a_resignation_the_standby_leads_and_the_campaign_is_over() {
 }
 
 #[tokio::test]
-async fn the_last_drop_ends_the_campaign_of_a_leader_and_of_a_standby() {
+async fn dropping_last_handle_ends_campaign() {
     each_backend(async |fixture| {
         let first = leader(fixture.manager()).await;
         let second = standby(fixture.another_manager()).await;
@@ -60,7 +60,7 @@ async fn the_last_drop_ends_the_campaign_of_a_leader_and_of_a_standby() {
 }
 
 #[tokio::test]
-async fn after_a_loss_the_replica_campaigns_again() {
+async fn campaign_reacquires_lock_after_loss() {
     each_backend(async |fixture| {
         let leadership = leader(fixture.manager()).await;
         let lease = leadership.lease().unwrap();
@@ -72,7 +72,7 @@ async fn after_a_loss_the_replica_campaigns_again() {
 }
 
 #[tokio::test]
-async fn a_shutdown_ends_the_leadership_at_once_but_keeps_the_lock_for_the_cleanup() {
+async fn shutdown_ends_leadership_but_keeps_lock_until_resign() {
     each_backend(async |fixture| {
         let first = leader(fixture.manager()).await;
         let second = standby(fixture.another_manager()).await;
@@ -93,7 +93,7 @@ async fn a_shutdown_ends_the_leadership_at_once_but_keeps_the_lock_for_the_clean
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_resignation_the_lock_is_released_when_the_grace_period_ends() {
+async fn leader_lock_is_released_when_grace_period_ends() {
     let connect = || LockManager::connect("memory://campaign-grace");
     let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
     let (_first, second) = (leader(&one).await, standby(&two).await);
@@ -103,7 +103,7 @@ async fn without_a_resignation_the_lock_is_released_when_the_grace_period_ends()
 }
 
 #[test]
-fn a_campaign_needs_no_runtime() {
+fn campaign_works_without_runtime() {
     let locks = LockManager::in_memory();
     let leadership = locks.lock("controller").campaign().unwrap();
     lock_tests::eventually_blocking("an election", BELOW_DEFAULT_WAIT, || leadership.is_leader());
@@ -114,7 +114,7 @@ fn a_campaign_needs_no_runtime() {
 }
 
 #[tokio::test]
-async fn a_leader_with_one_permit_excludes_calls_with_more() {
+async fn leader_with_one_permit_excludes_calls_with_more() {
     let locks = LockManager::in_memory();
     let leadership = locks.lock("controller").permits(1).campaign().unwrap();
     assert!(soon("an election", leadership.changed()).await);
@@ -123,7 +123,7 @@ async fn a_leader_with_one_permit_excludes_calls_with_more() {
 }
 
 #[test]
-fn a_bad_key_or_option_is_an_error_of_campaign_itself() {
+fn campaign_rejects_invalid_keys_and_options() {
     let locks = LockManager::in_memory();
     let controller = || locks.lock("controller");
     for request in [
@@ -183,7 +183,7 @@ fn replica(
 }
 
 #[tokio::test]
-async fn one_replica_leads_until_its_shutdown_begins_and_then_the_next() {
+async fn shutdown_stops_lead_and_next_replica_takes_over() {
     each_backend(async |fixture| {
         let (projection, mut led) = Projection::new();
         let (one, two) = (fixture.manager().clone(), fixture.another_manager().clone());
@@ -204,7 +204,7 @@ async fn one_replica_leads_until_its_shutdown_begins_and_then_the_next() {
 }
 
 #[tokio::test]
-async fn after_a_loss_the_work_is_dropped_and_begins_anew() {
+async fn lead_restarts_work_after_lost_lease() {
     each_backend(async |fixture| {
         let (projection, mut led) = Projection::new();
         let leading = replica(fixture.manager(), "one", &projection);
@@ -219,7 +219,7 @@ async fn after_a_loss_the_work_is_dropped_and_begins_anew() {
 }
 
 #[tokio::test]
-async fn work_that_ends_gives_its_output_and_the_lock_back() {
+async fn lead_returns_output_and_releases_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let output = locks.lock("job").lead(|lease| async move { lease.is_held() }).await;
@@ -230,7 +230,7 @@ async fn work_that_ends_gives_its_output_and_the_lock_back() {
 }
 
 #[tokio::test]
-async fn what_no_wait_can_mend_ends_it_at_once() {
+async fn lead_fails_at_once_on_permanent_errors() {
     let locks = LockManager::in_memory();
     let invalid = locks.lock("").lead(|_| pending::<()>()).await;
     assert!(matches!(invalid, Err(LockError::InvalidKey { .. })), "{invalid:?}");

@@ -47,7 +47,7 @@ async fn take_it_over(fixture: &Fixture) -> lock_runtime::LockGuard {
 }
 
 #[tokio::test]
-async fn a_key_that_is_gone_is_lost_as_missing() {
+async fn deleted_lock_drops_body_and_is_not_recreated() {
     each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
@@ -65,7 +65,7 @@ async fn a_key_that_is_gone_is_lost_as_missing() {
 }
 
 #[tokio::test]
-async fn a_key_that_another_holds_is_lost_as_taken() {
+async fn taken_lock_drops_body_and_keeps_new_holder() {
     each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
@@ -80,7 +80,7 @@ async fn a_key_that_another_holds_is_lost_as_taken() {
 }
 
 #[tokio::test]
-async fn a_lost_body_is_not_polled_again() {
+async fn body_that_yields_after_expiry_is_not_polled_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn blocks(locks: &LockManager, log: &Log) -> Result<(), LockError> {
         std::thread::sleep(ms(1100));
@@ -97,7 +97,7 @@ async fn a_lost_body_is_not_polled_again() {
 }
 
 #[tokio::test]
-async fn a_body_that_could_go_on_after_the_loss_is_not_polled_again() {
+async fn body_woken_after_expiry_is_not_polled_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn waits(locks: &LockManager, gate: &Gate, log: &Log) -> Result<(), LockError> {
         gate.pass().await;
@@ -118,7 +118,7 @@ async fn a_body_that_could_go_on_after_the_loss_is_not_polled_again() {
 }
 
 #[tokio::test]
-async fn a_body_that_ends_after_its_lease_is_over_was_lost() {
+async fn body_that_finishes_after_expiry_returns_lost() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn ends_late(locks: &LockManager) -> Result<(), LockError> {
         std::thread::sleep(ms(1100));
@@ -130,7 +130,7 @@ async fn a_body_that_ends_after_its_lease_is_over_was_lost() {
 }
 
 #[tokio::test]
-async fn a_lost_body_that_gets_nothing_done_is_dropped_all_the_same() {
+async fn lost_lease_cancels_busy_looping_body() {
     #[distributed_lock(key = "job", ttl = "400ms", renew = false, manager = locks)]
     async fn busy(locks: &LockManager, log: &Log) -> Result<(), LockError> {
         let _says = LogOnDrop(log.clone());
@@ -146,7 +146,7 @@ async fn a_lost_body_that_gets_nothing_done_is_dropped_all_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_an_error_under_skip_too() {
+async fn skip_policy_returns_lost_lease_as_error() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, on_conflict = "skip", manager = locks)]
     async fn skips(locks: &LockManager) -> Result<Option<u8>, LockError> {
         std::future::pending().await
@@ -157,7 +157,7 @@ async fn a_loss_is_an_error_under_skip_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_not_tried_again_under_retry() {
+async fn retry_policy_does_not_rerun_lost_body() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, on_conflict = "retry", manager = locks)]
     async fn retries(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
         ran.add();
@@ -171,7 +171,7 @@ async fn a_loss_is_not_tried_again_under_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_continue_a_body_goes_on_and_learns_that_its_key_is_missing() {
+async fn continuing_body_observes_missing_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
@@ -182,7 +182,7 @@ async fn with_continue_a_body_goes_on_and_learns_that_its_key_is_missing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_continue_a_body_goes_on_and_learns_that_its_key_was_taken() {
+async fn continuing_body_observes_taken_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
@@ -198,7 +198,7 @@ async fn with_continue_a_body_goes_on_and_learns_that_its_key_was_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_continue_the_output_stands_after_the_lease_expired_and_at_max_hold() {
+async fn continuing_body_returns_output_after_expiry_and_max_hold() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, on_lost = "continue", manager = locks)]
     async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
         Ok(lease_here().lost().await)
@@ -214,7 +214,7 @@ async fn with_continue_the_output_stands_after_the_lease_expired_and_at_max_hold
 }
 
 #[tokio::test]
-async fn lost_waits_as_long_as_the_lease_is_held() {
+async fn lost_future_is_pending_until_lease_is_lost() {
     each_backend(async |fixture| {
         let request = fixture.manager().lock("job").ttl(ms(6000)).renew_every(ms(200));
         let guard = request.acquire().await.unwrap();
@@ -230,7 +230,7 @@ async fn lost_waits_as_long_as_the_lease_is_held() {
 }
 
 #[tokio::test]
-async fn every_clone_of_a_lease_learns_of_the_loss() {
+async fn every_lease_clone_observes_loss() {
     let fixture = Fixture::memory().await;
     let request = fixture.manager().lock("job").ttl(ms(6000)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
@@ -248,7 +248,7 @@ async fn every_clone_of_a_lease_learns_of_the_loss() {
 }
 
 #[tokio::test]
-async fn a_reason_says_in_words_what_happened() {
+async fn lost_reasons_have_distinct_messages() {
     let reasons = [
         LostReason::Expired,
         LostReason::Taken,

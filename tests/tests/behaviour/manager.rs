@@ -45,66 +45,57 @@ async fn skips_on_the_installed(id: u64) -> Result<(), LockError> {
 }
 
 #[test]
-fn without_a_manager_a_call_is_an_error_of_its_own_and_the_body_does_not_run() {
-    in_its_own_process(
-        "manager::without_a_manager_a_call_is_an_error_of_its_own_and_the_body_does_not_run",
-        async || {
-            assert!(LockManager::current().is_none());
-            let error = on_the_installed(7).await.unwrap_err();
-            assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
-            assert!(!error.is_conflict() && !error.is_unavailable(), "{error:?}");
-            let text = error.to_string();
-            assert!(text.contains("install"), "it says what to do: {text}");
-            assert!(text.contains("job:7"), "it names the key: {text}");
-            let error = skips_on_the_installed(7).await.unwrap_err();
-            assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
-        },
-    );
+fn call_without_manager_returns_no_manager() {
+    in_its_own_process("manager::call_without_manager_returns_no_manager", async || {
+        assert!(LockManager::current().is_none());
+        let error = on_the_installed(7).await.unwrap_err();
+        assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
+        assert!(!error.is_conflict() && !error.is_unavailable(), "{error:?}");
+        let text = error.to_string();
+        assert!(text.contains("install"), "it says what to do: {text}");
+        assert!(text.contains("job:7"), "it names the key: {text}");
+        let error = skips_on_the_installed(7).await.unwrap_err();
+        assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
+    });
 }
 
 #[test]
-fn an_installed_manager_is_the_one_of_functions_that_name_none() {
-    in_its_own_process(
-        "manager::an_installed_manager_is_the_one_of_functions_that_name_none",
-        async || {
-            let locks = LockManager::in_memory();
-            locks.install().unwrap();
-            assert_eq!(on_the_installed(7).await.unwrap(), "job:7");
-            let guard = locks.lock("job:7").acquire().await.unwrap();
-            assert!(on_the_installed(7).await.unwrap_err().is_conflict());
-            guard.release().await.unwrap();
-            let installed = LockManager::current().unwrap();
-            let _guard = installed.lock("job:7").acquire().await.unwrap();
-            assert!(on_the_installed(7).await.unwrap_err().is_conflict());
-            assert!(held(&locks, "job:7").await);
-        },
-    );
+fn installed_manager_is_used_by_default() {
+    in_its_own_process("manager::installed_manager_is_used_by_default", async || {
+        let locks = LockManager::in_memory();
+        locks.install().unwrap();
+        assert_eq!(on_the_installed(7).await.unwrap(), "job:7");
+        let guard = locks.lock("job:7").acquire().await.unwrap();
+        assert!(on_the_installed(7).await.unwrap_err().is_conflict());
+        guard.release().await.unwrap();
+        let installed = LockManager::current().unwrap();
+        let _guard = installed.lock("job:7").acquire().await.unwrap();
+        assert!(on_the_installed(7).await.unwrap_err().is_conflict());
+        assert!(held(&locks, "job:7").await);
+    });
 }
 
 #[test]
-fn a_second_install_is_an_error_and_the_first_manager_stays() {
-    in_its_own_process(
-        "manager::a_second_install_is_an_error_and_the_first_manager_stays",
-        async || {
-            let (first, second) = (LockManager::in_memory(), LockManager::in_memory());
-            first.install().unwrap();
-            let error = second.install().unwrap_err();
-            assert!(matches!(error, LockError::AlreadyInstalled), "{error:?}");
-            assert!(error.to_string().contains("install"), "{error}");
-            let _guard = first.lock("job:7").acquire().await.unwrap();
-            assert!(on_the_installed(7).await.unwrap_err().is_conflict());
-            assert!(!held(&second, "job:7").await);
-        },
-    );
+fn second_install_fails_and_keeps_first_manager() {
+    in_its_own_process("manager::second_install_fails_and_keeps_first_manager", async || {
+        let (first, second) = (LockManager::in_memory(), LockManager::in_memory());
+        first.install().unwrap();
+        let error = second.install().unwrap_err();
+        assert!(matches!(error, LockError::AlreadyInstalled), "{error:?}");
+        assert!(error.to_string().contains("install"), "{error}");
+        let _guard = first.lock("job:7").acquire().await.unwrap();
+        assert!(on_the_installed(7).await.unwrap_err().is_conflict());
+        assert!(!held(&second, "job:7").await);
+    });
 }
 
 #[test]
-fn a_named_manager_goes_before_the_installed_one() {
+fn manager_option_overrides_installed_manager() {
     #[distributed_lock(key = "job:<id>", manager = locks)]
     async fn on(locks: &LockManager, id: u64) -> Result<(), LockError> {
         Ok(())
     }
-    in_its_own_process("manager::a_named_manager_goes_before_the_installed_one", async || {
+    in_its_own_process("manager::manager_option_overrides_installed_manager", async || {
         let (installed, named) = (LockManager::in_memory(), LockManager::in_memory());
         installed.install().unwrap();
         let _guard = installed.lock("job:7").acquire().await.unwrap();
@@ -114,7 +105,7 @@ fn a_named_manager_goes_before_the_installed_one() {
 }
 
 #[tokio::test]
-async fn the_manager_of_a_function_is_anything_that_has_one() {
+async fn manager_option_accepts_fields_methods_and_references() {
     struct Shop {
         locks: LockManager,
     }
@@ -160,14 +151,14 @@ async fn the_manager_of_a_function_is_anything_that_has_one() {
 }
 
 #[test]
-fn a_manager_is_cheap_to_clone_and_crosses_threads() {
+fn manager_is_small_clone_send_and_sync() {
     fn crosses<T: Clone + Send + Sync + std::fmt::Debug + 'static>() {}
     crosses::<LockManager>();
     assert!(std::mem::size_of::<LockManager>() <= 2 * std::mem::size_of::<usize>());
 }
 
 #[tokio::test]
-async fn a_clone_is_the_same_manager() {
+async fn manager_clone_shares_locks() {
     let locks = LockManager::in_memory();
     let clone = locks.clone();
     let _held = clone.lock("job").acquire().await.unwrap();
@@ -176,14 +167,14 @@ async fn a_clone_is_the_same_manager() {
 }
 
 #[tokio::test]
-async fn every_manager_in_memory_has_locks_of_its_own() {
+async fn in_memory_managers_have_separate_locks() {
     let (one, two) = (LockManager::in_memory(), LockManager::in_memory());
     let _held = one.lock("job").acquire().await.unwrap();
     assert!(two.lock("job").try_acquire().await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn namespaces_keep_locks_apart() {
+async fn namespaces_separate_locks() {
     each_backend(async |fixture| {
         let builder = || fixture.builder();
         let shop = builder().namespace("shop:").connect().await.unwrap();
@@ -202,7 +193,7 @@ async fn namespaces_keep_locks_apart() {
 }
 
 #[tokio::test]
-async fn without_a_namespace_it_is_lock() {
+async fn default_namespace_is_lock() {
     each_backend(async |fixture| {
         let none = fixture.builder().namespace("").connect().await.unwrap();
         let _held = fixture.manager().lock("job").acquire().await.unwrap();
@@ -212,7 +203,7 @@ async fn without_a_namespace_it_is_lock() {
 }
 
 #[tokio::test]
-async fn without_a_label_the_owner_is_the_host_and_the_process() {
+async fn default_owner_is_host_and_process_id() {
     let fixture = Fixture::memory().await;
     let locks = fixture.builder().connect().await.unwrap();
     let _held = locks.lock("job").acquire().await.unwrap();
@@ -223,7 +214,7 @@ async fn without_a_label_the_owner_is_the_host_and_the_process() {
 }
 
 #[tokio::test]
-async fn the_builder_refuses_defaults_that_make_no_sense() {
+async fn builder_rejects_out_of_range_default_ttl() {
     let fixture = Fixture::memory().await;
     for ttl in [Duration::ZERO, ms(99), Duration::MAX] {
         let error = fixture.builder().default_ttl(ttl).connect().await.unwrap_err();
@@ -248,7 +239,7 @@ async fn ship_with(locks: &LockManager) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn the_newest_guard_applies_in_whatever_order_guards_are_dropped() {
+async fn newest_live_set_default_guard_applies() {
     let (busy, free) = (LockManager::in_memory(), LockManager::in_memory());
     let _held = busy.lock("default:1").acquire().await.unwrap();
     let outer = busy.set_default();
@@ -267,7 +258,7 @@ async fn the_newest_guard_applies_in_whatever_order_guards_are_dropped() {
 }
 
 #[tokio::test]
-async fn another_thread_does_not_see_the_default() {
+async fn set_default_does_not_affect_other_threads() {
     let locks = LockManager::builder().url("memory://").owner("the default");
     let _guard = locks.connect().await.unwrap().set_default();
     let is_default = || format!("{:?}", LockManager::current()).contains("the default");
@@ -276,7 +267,7 @@ async fn another_thread_does_not_see_the_default() {
 }
 
 #[tokio::test]
-async fn memory_urls_of_one_name_share_their_locks_and_others_do_not() {
+async fn memory_urls_share_locks_by_name() {
     let connect = async |url: &str| LockManager::connect(url).await.unwrap();
     let (a, same) = (connect("memory://urls-a").await, connect("memory://urls-a").await);
     let other = connect("memory://urls-b").await;

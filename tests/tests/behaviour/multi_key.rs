@@ -14,7 +14,7 @@ fn both(locks: &LockManager, keys: [&str; 2]) -> LockRequest {
 }
 
 #[tokio::test]
-async fn all_locks_are_held_until_the_release_and_then_none() {
+async fn lock_all_holds_every_key_until_release() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = both(one, ["b", "a"]).acquire().await.unwrap();
@@ -33,7 +33,7 @@ async fn all_locks_are_held_until_the_release_and_then_none() {
 }
 
 #[tokio::test]
-async fn while_the_call_waits_it_holds_none_of_the_locks() {
+async fn waiting_call_holds_none_of_its_keys() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for taken in ["a", "b"] {
@@ -54,7 +54,7 @@ async fn while_the_call_waits_it_holds_none_of_the_locks() {
 }
 
 #[tokio::test]
-async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
+async fn opposite_key_orders_do_not_deadlock() {
     const ACCOUNTS: usize = 4;
     const TRANSFERS: usize = 60;
     each_backend(async |fixture| {
@@ -84,7 +84,7 @@ async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
+async fn waiters_for_overlapping_pairs_do_not_livelock() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..20 {
@@ -112,7 +112,7 @@ async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_named_twice_counts_once_and_no_key_is_an_error() {
+async fn lock_all_deduplicates_keys_and_rejects_empty_list() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let guard = both(locks, ["a", "a"]).acquire().await.unwrap();
@@ -131,7 +131,7 @@ async fn a_key_that_is_named_twice_counts_once_and_no_key_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_lease_is_lost_when_one_of_the_locks_is_lost() {
+async fn losing_one_key_loses_whole_lease() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for lost in ["a", "b"] {
@@ -149,7 +149,7 @@ async fn the_lease_is_lost_when_one_of_the_locks_is_lost() {
 }
 
 #[tokio::test]
-async fn the_fence_is_larger_than_each_earlier_one_and_smaller_than_each_later_one() {
+async fn multi_key_fencing_token_is_ordered_on_every_key() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..10 {
@@ -171,7 +171,7 @@ async fn the_fence_is_larger_than_each_earlier_one_and_smaller_than_each_later_o
 }
 
 #[tokio::test]
-async fn a_nested_call_that_wants_a_further_key_is_refused_and_one_that_wants_fewer_joins() {
+async fn nested_call_may_reenter_subset_but_not_add_keys() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let body = both(locks, ["a", "b"]).run(async {
@@ -186,7 +186,7 @@ async fn a_nested_call_that_wants_a_further_key_is_refused_and_one_that_wants_fe
 }
 
 #[tokio::test]
-async fn several_locks_can_be_shared() {
+async fn overlapping_key_sets_can_be_shared() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _first = both(one, ["a", "b"]).shared().acquire().await.unwrap();
@@ -198,7 +198,7 @@ async fn several_locks_can_be_shared() {
 }
 
 #[tokio::test]
-async fn a_waiter_gets_its_own_keys_whatever_characters_another_waiter_has_in_its_keys() {
+async fn separators_in_keys_do_not_mix_up_waiters() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let lists: [&[&str]; 4] = [&["a", "b\nlock:c"], &["a", "b", "c"], &["a", "b 1 c"], &["a", "b c"]];
@@ -266,7 +266,7 @@ fn numbered(count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_call_gets_all_keys_of_its_list_or_none() {
+async fn key_list_is_acquired_entirely_or_not_at_all() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = two.lock("k:1").acquire().await.unwrap();
@@ -284,7 +284,7 @@ async fn a_call_gets_all_keys_of_its_list_or_none() {
 }
 
 #[tokio::test]
-async fn without_a_key_the_body_runs_and_current_is_unchanged() {
+async fn empty_key_list_runs_body_without_lease() {
     #[distributed_lock(keys = key)]
     async fn without_manager(key: Option<Key>) -> Result<u8, LockError> {
         Ok(7)
@@ -302,7 +302,7 @@ async fn without_a_key_the_body_runs_and_current_is_unchanged() {
 }
 
 #[tokio::test]
-async fn an_invalid_key_or_zero_permits_is_an_error_before_anything_is_locked() {
+async fn invalid_key_or_zero_permits_fails_before_locking() {
     each_backend(async |fixture| {
         let (locks, long) = (fixture.manager(), "x".repeat(1_025));
         for keys in [["", "a", "b"], ["a", &long, "b"], ["a", "b", "distributed-lock:c"]] {
@@ -319,7 +319,7 @@ async fn an_invalid_key_or_zero_permits_is_an_error_before_anything_is_locked() 
 }
 
 #[tokio::test]
-async fn each_call_has_its_own_number_of_permits() {
+async fn permits_expression_is_evaluated_for_each_call() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let hold = || two.lock("a").permits(9).acquire();
@@ -354,7 +354,7 @@ async fn shared_reentrant_and_hold_at_least_apply_to_every_key() {
 }
 
 #[tokio::test]
-async fn the_loss_of_one_key_runs_the_compensation_which_can_use_the_list() {
+async fn losing_one_key_runs_compensation_with_key_list() {
     each_backend(async |fixture| {
         let (keys, gate) = (vec![Key::from("a"), Key::from("b")], Gate::default());
         let take_away = async {

@@ -39,7 +39,7 @@ async fn fails(locks: &LockManager) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn branches_that_are_joined_side_by_side_are_not_nested_in_each_other() {
+async fn joined_branches_do_not_reenter_each_other() {
     each_backend(async |fixture| {
         let (inside, locks) = (AtomicU32::new(0), fixture.manager());
         let call = || alone(locks, &inside);
@@ -55,7 +55,7 @@ async fn branches_that_are_joined_side_by_side_are_not_nested_in_each_other() {
 }
 
 #[tokio::test]
-async fn a_branch_that_meets_another_branchs_lock_has_a_conflict_and_no_reentry() {
+async fn sibling_branch_gets_conflict_instead_of_reentered() {
     each_backend(async |fixture| {
         let (a, b) = tokio::join!(fails(fixture.manager()), fails(fixture.manager()));
         let errors: Vec<_> = [a, b].into_iter().filter_map(Result::err).collect();
@@ -66,7 +66,7 @@ async fn a_branch_that_meets_another_branchs_lock_has_a_conflict_and_no_reentry(
 }
 
 #[tokio::test]
-async fn branches_inside_a_body_join_the_bodys_hold() {
+async fn branches_inside_body_reenter_its_lock() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         let (a, b) = tokio::join!(joins(locks), joins(locks));
@@ -80,7 +80,7 @@ async fn branches_inside_a_body_join_the_bodys_hold() {
 }
 
 #[tokio::test]
-async fn branches_inside_a_body_are_not_nested_in_each_other_for_another_key() {
+async fn branches_inside_body_exclude_each_other_on_another_key() {
     #[distributed_lock(key = "outer job", manager = locks)]
     async fn outer(locks: &LockManager, inside: &AtomicU32) -> Result<(), LockError> {
         let (a, b) = tokio::join!(alone(locks, inside), alone(locks, inside));
@@ -93,7 +93,7 @@ async fn branches_inside_a_body_are_not_nested_in_each_other_for_another_key() {
 }
 
 #[tokio::test]
-async fn a_branch_beside_a_body_is_not_nested_in_it() {
+async fn branch_beside_body_has_no_current_lease() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let beside = async {
@@ -110,7 +110,7 @@ async fn a_branch_beside_a_body_is_not_nested_in_it() {
 }
 
 #[tokio::test]
-async fn a_spawned_task_is_a_stranger() {
+async fn spawned_task_is_not_nested() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         let stranger = spawn(async move { (current().is_some(), joins(&locks).await) });
@@ -123,7 +123,7 @@ async fn a_spawned_task_is_a_stranger() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spawned_task_is_a_stranger_on_a_runtime_of_many_threads() {
+async fn spawned_task_is_not_nested_on_multi_thread_runtime() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         for _ in 0..20 {
@@ -140,7 +140,7 @@ async fn a_spawned_task_is_a_stranger_on_a_runtime_of_many_threads() {
 }
 
 #[tokio::test]
-async fn a_task_of_a_local_set_that_the_body_polls_is_a_stranger() {
+async fn local_set_task_polled_by_body_is_not_nested() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         let set = tokio::task::LocalSet::new();
@@ -156,7 +156,7 @@ async fn a_task_of_a_local_set_that_the_body_polls_is_a_stranger() {
 }
 
 #[tokio::test]
-async fn a_task_of_a_local_set_has_its_own_nesting() {
+async fn local_set_task_tracks_its_own_nesting() {
     #[distributed_lock(key = "outer job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         let set = tokio::task::LocalSet::new();
@@ -175,7 +175,7 @@ async fn a_task_of_a_local_set_has_its_own_nesting() {
 }
 
 #[tokio::test]
-async fn a_blocking_task_and_a_thread_are_strangers() {
+async fn blocking_task_and_thread_have_no_current_lease() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         let blocking = tokio::task::spawn_blocking(|| current().is_some());
@@ -189,7 +189,7 @@ async fn a_blocking_task_and_a_thread_are_strangers() {
 }
 
 #[tokio::test]
-async fn another_caller_of_the_manager_is_a_stranger() {
+async fn reentrant_call_conflicts_with_guard_of_same_task() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").acquire().await.unwrap();
     // A guard surrounds nothing: the caller of the next line is as strange as any other.
@@ -198,7 +198,7 @@ async fn another_caller_of_the_manager_is_a_stranger() {
 }
 
 #[tokio::test]
-async fn another_manager_on_the_same_locks_is_a_stranger() {
+async fn reentrant_call_through_another_manager_conflicts() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         assert!(joins(others).await.unwrap_err().is_conflict());

@@ -28,7 +28,7 @@ async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>,
 }
 
 #[tokio::test]
-async fn after_a_success_every_call_gets_its_result_and_does_not_run() {
+async fn success_is_returned_to_later_calls_without_running() {
     each_backend(async |fixture| {
         let ran = Count::default();
         for locks in [fixture.manager(), fixture.another_manager(), fixture.manager()] {
@@ -43,7 +43,7 @@ async fn after_a_success_every_call_gets_its_result_and_does_not_run() {
 }
 
 #[tokio::test]
-async fn an_error_a_panic_and_a_dropped_call_are_not_cached() {
+async fn error_panic_and_cancellation_are_not_cached() {
     each_backend(async |fixture| {
         for how in [End::Fails, End::Panics, End::Cancelled] {
             let (locks, gate) = (fixture.manager().clone(), Gate::default());
@@ -70,7 +70,7 @@ async fn an_error_a_panic_and_a_dropped_call_are_not_cached() {
 }
 
 #[tokio::test]
-async fn a_result_after_a_lost_lease_is_not_cached() {
+async fn result_after_lost_lease_is_not_cached() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let body = async {
@@ -87,7 +87,7 @@ async fn a_result_after_a_lost_lease_is_not_cached() {
 }
 
 #[tokio::test]
-async fn those_who_wait_get_the_result_and_after_a_failure_the_next_one_runs_at_once() {
+async fn one_waiter_runs_after_failure_and_others_get_its_result() {
     each_backend(async |fixture| {
         let (gate, ran) = (Gate::default(), Count::default());
         let call = |locks: &LockManager, fails: bool| {
@@ -127,7 +127,7 @@ async fn those_who_wait_get_the_result_and_after_a_failure_the_next_one_runs_at_
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_wait_is_refused_while_another_runs() {
+async fn zero_wait_call_conflicts_while_lock_is_held() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _runs = one.lock(KEY).acquire().await.unwrap();
@@ -139,7 +139,7 @@ async fn a_call_that_does_not_wait_is_refused_while_another_runs() {
 }
 
 #[tokio::test]
-async fn a_result_is_forgotten_after_its_time_and_by_an_operator() {
+async fn result_is_removed_by_expiry_and_by_forget() {
     each_backend(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         assert!(!locks.forget(KEY).await.unwrap());
@@ -166,7 +166,7 @@ async fn a_result_is_forgotten_after_its_time_and_by_an_operator() {
 }
 
 #[tokio::test]
-async fn a_result_of_another_type_is_an_error_and_the_body_does_not_run() {
+async fn result_of_another_type_fails_without_running_body() {
     each_backend(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         let text = async { Ok::<String, BodyError>("ninety rows".to_owned()) };
@@ -182,7 +182,7 @@ async fn a_result_of_another_type_is_an_error_and_the_body_does_not_run() {
 }
 
 #[tokio::test]
-async fn options_that_contradict_a_cached_result_are_errors() {
+async fn run_once_rejects_incompatible_options() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     for (option, request) in [
@@ -234,7 +234,7 @@ async fn bill(locks: &LockManager) -> Result<String, LockError> {
 }
 
 #[tokio::test]
-async fn a_result_answers_only_its_function_and_one_that_formerly_had_its_name() {
+async fn result_matches_only_its_function_or_former_name() {
     each_backend(async |fixture| {
         charge(fixture.manager()).await.unwrap();
         assert_mismatch(refund(fixture.another_manager()).await, "behaviour::once::charge");
@@ -244,7 +244,7 @@ async fn a_result_answers_only_its_function_and_one_that_formerly_had_its_name()
 }
 
 #[tokio::test]
-async fn methods_of_two_types_are_two_functions_and_a_generic_one_is_one() {
+async fn methods_are_distinct_per_type_but_not_per_generic_argument() {
     struct Charge<'a>(&'a LockManager);
     struct Refund<'a>(&'a LockManager);
     impl Charge<'_> {
@@ -266,7 +266,7 @@ async fn methods_of_two_types_are_two_functions_and_a_generic_one_is_one() {
 }
 
 #[tokio::test]
-async fn fingerprints_must_match_if_both_the_result_and_the_call_have_one() {
+async fn fingerprints_must_match_when_result_and_call_have_one() {
     #[distributed_lock(key = "payment", once = "1h", fingerprint = request, manager = locks)]
     async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
         Ok(request)
@@ -335,7 +335,7 @@ fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<S
 }
 
 #[tokio::test]
-async fn values_come_back_equal() {
+async fn cached_values_round_trip_unchanged() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         assert_comes_back(locks, Some(())).await;
@@ -382,7 +382,7 @@ enum Change {
 }
 
 #[tokio::test]
-async fn what_json_would_change_comes_back_equal_inside_every_kind_of_type() {
+async fn non_json_values_round_trip_inside_nested_types() {
     let locks = &LockManager::in_memory();
     let all = || {
         vec![
@@ -436,7 +436,7 @@ enum Reading {
 }
 
 #[tokio::test]
-async fn a_value_that_would_turn_into_null_is_an_error_and_one_that_its_type_changes_is_none() {
+async fn value_read_as_null_fails_but_skipped_field_does_not() {
     // The first variant reads NaN as `null`.
     let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
     assert!(
@@ -460,7 +460,7 @@ async fn a_value_that_would_turn_into_null_is_an_error_and_one_that_its_type_cha
 }
 
 #[tokio::test]
-async fn a_result_is_stored_at_the_end_of_its_body_although_a_reentered_guard_keeps_the_lock() {
+async fn result_is_stored_at_body_end_while_nested_guard_lives() {
     each_backend(async |fixture| {
         let (locks, mut kept) = (fixture.manager(), None);
         let first = locks.lock("job").run_once(DAY, async {
@@ -492,7 +492,7 @@ impl Serialize for Unstorable {
 }
 
 #[tokio::test]
-async fn a_success_whose_value_cannot_be_stored_still_counts() {
+async fn unserializable_success_still_prevents_second_run() {
     each_backend(async |fixture| {
         let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
         assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
@@ -512,7 +512,7 @@ async fn a_success_whose_value_cannot_be_stored_still_counts() {
 }
 
 #[tokio::test]
-async fn a_call_that_gets_a_cached_result_does_not_keep_the_lock() {
+async fn cache_hit_releases_lock_despite_hold_at_least() {
     each_backend(async |fixture| {
         let (one, two, ran) = (fixture.manager(), fixture.another_manager(), Count::default());
         let (began, has_begun) = tokio::sync::oneshot::channel();

@@ -8,7 +8,7 @@ use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, can_acquire, free_soon, held,
 use lock_tests::{Fixture, Topology, each_backend, eventually, spawn, until_renewed, until_waited_for};
 
 #[tokio::test]
-async fn inspect_returns_the_holder_and_its_remaining_time() {
+async fn inspect_returns_holder_and_remaining_ttl() {
     each_backend(async |fixture| {
         let ttl = Duration::from_secs(20);
         let _guard = fixture.manager().lock("job").ttl(ttl).acquire().await.unwrap();
@@ -24,7 +24,7 @@ async fn inspect_returns_the_holder_and_its_remaining_time() {
 }
 
 #[tokio::test]
-async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
+async fn inspect_reports_leader_standby_and_hold_at_least() {
     each_backend(async |fixture| {
         let inspect = async |key: &str| fixture.manager().inspect(key).await.unwrap();
         let replicas = [fixture.manager(), fixture.another_manager()].map(|manager| {
@@ -55,7 +55,7 @@ async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
 }
 
 #[tokio::test]
-async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
+async fn waiter_replacing_standby_is_not_reported_as_leader() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let until_waiting = async |calls: u64| {
@@ -81,7 +81,7 @@ async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
 }
 
 #[tokio::test]
-async fn the_holder_is_shown_correctly_if_the_first_waiter_left_just_before_the_release() {
+async fn holder_shows_own_options_after_first_waiter_cancels() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for (key, permits) in [("exclusive", None), ("semaphore", Some(1))] {
@@ -113,7 +113,7 @@ async fn the_holder_is_shown_correctly_if_the_first_waiter_left_just_before_the_
 }
 
 #[tokio::test]
-async fn inspect_does_not_disturb_the_holder() {
+async fn inspect_does_not_extend_ttl() {
     each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(400)).never_renew();
         let guard = lock.acquire().await.unwrap();
@@ -127,7 +127,7 @@ async fn inspect_does_not_disturb_the_holder() {
 }
 
 #[tokio::test]
-async fn every_hold_has_a_token_of_its_own() {
+async fn each_acquire_gets_unique_token() {
     each_backend(async |fixture| {
         let mut tokens = std::collections::HashSet::new();
         for _ in 0..20 {
@@ -141,7 +141,7 @@ async fn every_hold_has_a_token_of_its_own() {
 }
 
 #[tokio::test]
-async fn the_token_stays_the_same_while_the_lock_is_held() {
+async fn token_is_constant_across_renewals() {
     each_backend(async |fixture| {
         let lock = fixture.manager().lock("job").ttl(ms(5000)).renew_every(ms(50));
         let guard = lock.acquire().await.unwrap();
@@ -155,7 +155,7 @@ async fn the_token_stays_the_same_while_the_lock_is_held() {
 }
 
 #[tokio::test]
-async fn force_release_of_a_free_lock_says_that_there_was_nothing() {
+async fn force_release_frees_lock_and_reports_whether_it_was_held() {
     each_backend(async |fixture| {
         assert!(!fixture.manager().force_release("job").await.unwrap());
         let _guard = fixture.manager().lock("job").acquire().await.unwrap();
@@ -168,7 +168,7 @@ async fn force_release_of_a_free_lock_says_that_there_was_nothing() {
 }
 
 #[tokio::test]
-async fn force_release_touches_no_other_key() {
+async fn force_release_affects_only_exact_key() {
     each_backend(async |fixture| {
         let _guard = fixture.manager().lock("job:1").acquire().await.unwrap();
         assert!(!fixture.manager().force_release("job:2").await.unwrap());
@@ -179,7 +179,7 @@ async fn force_release_touches_no_other_key() {
 }
 
 #[tokio::test]
-async fn an_owner_label_may_hold_spaces_and_any_letters() {
+async fn owner_may_be_empty_or_contain_spaces_and_unicode() {
     each_backend(async |fixture| {
         for owner in ["", "api 1 (Köln)"] {
             let locks = fixture.builder().owner(owner).connect().await.unwrap();
@@ -194,7 +194,7 @@ async fn an_owner_label_may_hold_spaces_and_any_letters() {
 }
 
 #[tokio::test]
-async fn inspect_and_force_release_keep_to_their_namespace() {
+async fn inspect_and_force_release_respect_namespace() {
     each_backend(async |fixture| {
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let _guard = fixture.manager().lock("job").acquire().await.unwrap();
@@ -206,7 +206,7 @@ async fn inspect_and_force_release_keep_to_their_namespace() {
 }
 
 #[tokio::test]
-async fn a_key_without_a_ttl_is_held_forever() {
+async fn foreign_key_without_ttl_blocks_until_force_release() {
     let fixture = Fixture::redis().await;
     fixture.server().unwrap().cli(&["SET", "lock:job", "theirs"]);
     let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
@@ -219,7 +219,7 @@ async fn a_key_without_a_ttl_is_held_forever() {
 }
 
 #[tokio::test]
-async fn inspect_shows_what_redis_holds() {
+async fn inspect_matches_redis_value() {
     let fixture = Fixture::redis().await;
     let _guard = fixture.manager().lock("job").acquire().await.unwrap();
     let holder = fixture.another_manager().inspect("job").await.unwrap().unwrap();

@@ -28,7 +28,7 @@ fn assert_at(begun: Instant, expected: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_expires_in_virtual_time() {
+async fn lease_expires_in_virtual_time() {
     let (locks, begun) = (LockManager::in_memory(), Instant::now());
     let guard = an_hour(&locks).await;
     assert_eq!(guard.lease().lost().await, LostReason::Expired);
@@ -37,7 +37,7 @@ async fn a_lease_expires_in_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_remaining_time_follows_the_virtual_clock() {
+async fn remaining_time_follows_virtual_clock() {
     let locks = LockManager::in_memory();
     let guard = an_hour(&locks).await;
     let before = guard.lease().remaining();
@@ -49,7 +49,7 @@ async fn the_remaining_time_follows_the_virtual_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_of_a_holder_that_is_gone_is_free_after_its_ttl() {
+async fn unrenewed_lock_is_free_after_virtual_ttl() {
     let (locks, begun) = (LockManager::in_memory(), Instant::now());
     let guard = an_hour(&locks).await;
     advance(HOUR - drift(HOUR) - SECOND).await;
@@ -61,7 +61,7 @@ async fn the_lock_of_a_holder_that_is_gone_is_free_after_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_of_a_virtual_day_is_renewed_all_the_time() {
+async fn lease_is_renewed_throughout_virtual_day() {
     #[distributed_lock(key = "job", ttl = "1m", manager = locks)]
     async fn day(locks: &LockManager) -> Result<bool, LockError> {
         sleep(24 * HOUR).await;
@@ -71,7 +71,7 @@ async fn a_body_of_a_virtual_day_is_renewed_all_the_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_renew_a_lease_is_renewed_after_a_third_of_its_ttl() {
+async fn default_renewal_interval_is_one_third_of_ttl() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").ttl(Duration::from_secs(30)).acquire().await.unwrap();
     let mut renewals = 0;
@@ -87,7 +87,7 @@ async fn without_renew_a_lease_is_renewed_after_a_third_of_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renew_says_how_often_in_virtual_time() {
+async fn renew_every_follows_virtual_clock() {
     let locks = LockManager::in_memory();
     let request = locks.lock("job").ttl(HOUR).renew_every(60 * SECOND);
     let guard = request.acquire().await.unwrap();
@@ -101,7 +101,7 @@ async fn renew_says_how_often_in_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_ends_in_virtual_time() {
+async fn max_hold_cancels_body_in_virtual_time() {
     #[distributed_lock(key = "job", ttl = "10s", max_hold = "2h", manager = locks)]
     async fn long(locks: &LockManager) -> Result<(), LockError> {
         sleep(24 * HOUR).await;
@@ -127,7 +127,7 @@ async fn wait_ends_in_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_is_woken_by_a_virtual_expiry() {
+async fn expiry_wakes_waiter_in_virtual_time() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "3h", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -141,7 +141,7 @@ async fn a_waiter_is_woken_by_a_virtual_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_is_woken_by_a_release_in_virtual_time() {
+async fn release_wakes_waiter_in_virtual_time() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "3h", backoff = "2h..2h", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -172,7 +172,7 @@ async fn hold_at_least_ends_in_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_grace_of_a_shutdown_is_virtual_time() {
+async fn shutdown_grace_period_ends_in_virtual_time() {
     #[distributed_lock(key = "job", ttl = "10s", manager = locks)]
     async fn long(locks: LockManager) -> Result<(), LockError> {
         sleep(24 * HOUR).await;
@@ -189,7 +189,7 @@ async fn the_grace_of_a_shutdown_is_virtual_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_virtual_jobs_take_their_turns() {
+async fn waiters_run_one_after_another_in_virtual_time() {
     #[distributed_lock(key = "job", ttl = "10s", on_conflict = "retry", wait = "24h", manager = locks)]
     async fn turn(locks: LockManager) -> Result<(), LockError> {
         sleep(60 * SECOND).await;

@@ -48,7 +48,7 @@ async fn succeed(_: SystemTime) -> Result<(), Infallible> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_tick_succeeds_once_whenever_the_replicas_start_and_stop() {
+async fn each_tick_succeeds_once_while_replicas_start_and_stop() {
     let (locks, successes) = (LockManager::in_memory(), Successes::default());
     let mut replicas = Vec::new();
     for _ in 0..3 {
@@ -65,7 +65,7 @@ async fn each_tick_succeeds_once_whenever_the_replicas_start_and_stop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ticks_that_pass_during_a_long_run_are_left_out() {
+async fn ticks_during_long_run_are_skipped() {
     let (locks, successes) = (LockManager::in_memory(), Successes::default());
     let _replicas = [(); 2].map(|()| successes.replica(&locks, MINUTE, MINUTE * 3));
     sleep(MINUTE * 31).await;
@@ -74,7 +74,7 @@ async fn ticks_that_pass_during_a_long_run_are_left_out() {
 }
 
 #[tokio::test]
-async fn the_current_tick_runs_at_the_start_unless_it_has_succeeded() {
+async fn current_tick_runs_at_start_unless_it_has_succeeded() {
     each_backend(async |fixture| {
         let (locks, successes) = (fixture.manager(), Successes::default());
         // The future is dropped as soon as its run has returned, before the success is recorded.
@@ -111,7 +111,7 @@ async fn the_current_tick_runs_at_the_start_unless_it_has_succeeded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_backoff_applies_to_all_replicas_together() {
+async fn backoff_is_shared_by_all_replicas() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     for _ in 0..20 {
         let runs = runs.clone();
@@ -130,7 +130,7 @@ async fn the_backoff_applies_to_all_replicas_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_backoff_counts_from_the_end_of_a_failed_run() {
+async fn backoff_counts_from_end_of_failed_run() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let job = locks.lock("sweep").every(DECADES, async |_| {
         runs.add();
@@ -163,7 +163,7 @@ async fn each_tick_has_its_own_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_with_different_periods_do_not_reset_each_others_attempts() {
+async fn replicas_with_different_periods_do_not_reset_attempts() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let replica = |period| {
         locks.lock("sweep").attempts(2).every(period, async |_| {
@@ -191,7 +191,7 @@ async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cron_job_waits_for_its_time_and_a_known_one_makes_up_for_the_latest() {
+async fn cron_catches_up_latest_missed_tick_except_on_first_start() {
     let locks = LockManager::in_memory();
     // The paused clock starts at any time of the day. Go to the start of an hour.
     let clock = Successes::default();
@@ -208,7 +208,7 @@ async fn a_new_cron_job_waits_for_its_time_and_a_known_one_makes_up_for_the_late
 }
 
 #[tokio::test(start_paused = true)]
-async fn runs_of_a_cron_job_that_take_longer_than_its_interval_do_not_overlap() {
+async fn long_cron_runs_do_not_overlap() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let replica = || {
         locks.lock("report").cron("*/5 * * * * *", async |tick| {
@@ -223,7 +223,7 @@ async fn runs_of_a_cron_job_that_take_longer_than_its_interval_do_not_overlap() 
 }
 
 #[tokio::test]
-async fn replicas_run_each_time_of_a_cron_job_once() {
+async fn replicas_run_each_cron_tick_once() {
     each_backend(async |fixture| {
         let (ticks, began) = (Successes::default(), SystemTime::now());
         let replicas = [fixture.manager(), fixture.another_manager()].map(|locks| {
@@ -244,7 +244,7 @@ async fn replicas_run_each_time_of_a_cron_job_once() {
 }
 
 #[tokio::test]
-async fn a_bad_cron_expression_is_named_before_any_request() {
+async fn invalid_cron_expression_fails_before_any_request() {
     let locks = LockManager::connect_lazy("redis://127.0.0.1:1").unwrap();
     for (expression, text) in [
         ("", "five fields"),
@@ -267,7 +267,7 @@ async fn a_bad_cron_expression_is_named_before_any_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_whose_runs_always_fail_does_not_keep_the_job() {
+async fn failing_replica_does_not_starve_healthy_replica() {
     for fails_after in [Duration::ZERO, ms(50_000), ms(70_000)] {
         let (locks, successes) = (LockManager::in_memory(), Successes::default());
         spawn(locks.lock("sweep").every(MINUTE, move |_| async move {
@@ -287,7 +287,7 @@ async fn a_replica_whose_runs_always_fail_does_not_keep_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_is_not_starved_by_other_calls_for_its_lock() {
+async fn other_callers_do_not_starve_periodic_job() {
     let (locks, successes) = (LockManager::in_memory(), Successes::default());
     for locks in vec![locks.clone(); 3] {
         spawn(async move { while locks.lock("sweep").run(sleep(ms(500))).await.is_ok() {} });
@@ -299,7 +299,7 @@ async fn a_job_is_not_starved_by_other_calls_for_its_lock() {
 }
 
 #[tokio::test]
-async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
+async fn shutdown_lets_current_run_finish_and_records_it() {
     each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager(), Gate::default());
         let job = locks.lock("sweep").every(DECADES, async |tick| {
@@ -324,7 +324,7 @@ async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
 }
 
 #[tokio::test]
-async fn a_bad_period_or_option_is_named_before_any_run() {
+async fn invalid_period_or_option_fails_before_any_run() {
     let locks = LockManager::in_memory();
     let sweep = || locks.lock("sweep");
     let cases: [(LockRequest, Duration, &str); 13] = [

@@ -49,7 +49,7 @@ async fn skips_to_report(locks: &LockManager, id: u64, ran: &Count) -> Result<Re
 }
 
 #[tokio::test]
-async fn fail_is_a_conflict_at_once_and_the_body_does_not_run() {
+async fn fail_returns_conflict_without_running_body() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let (ran, begun) = (Count::default(), Instant::now());
@@ -68,7 +68,7 @@ async fn fail_is_a_conflict_at_once_and_the_body_does_not_run() {
 }
 
 #[tokio::test]
-async fn fail_is_what_happens_when_no_policy_is_named() {
+async fn default_policy_is_fail() {
     let fixture = Fixture::memory().await;
     let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
     let (ran, begun) = (Count::default(), Instant::now());
@@ -79,7 +79,7 @@ async fn fail_is_what_happens_when_no_policy_is_named() {
 }
 
 #[tokio::test]
-async fn a_holder_in_the_same_manager_is_a_conflict_too() {
+async fn holder_in_same_manager_causes_conflict() {
     each_backend(async |fixture| {
         let _held = fixture.manager().lock("job:7").acquire().await.unwrap();
         let error = fails(fixture.manager(), 7, &Count::default()).await.unwrap_err();
@@ -89,7 +89,7 @@ async fn a_holder_in_the_same_manager_is_a_conflict_too() {
 }
 
 #[tokio::test]
-async fn the_body_runs_once_and_its_output_is_the_functions_when_the_lock_is_free() {
+async fn free_lock_runs_body_once_under_fail_and_skip() {
     let fixture = Fixture::memory().await;
     let (locks, ran) = (fixture.manager(), Count::default());
     assert_eq!(by_default(locks, 7, &ran).await.unwrap(), 7);
@@ -105,7 +105,7 @@ async fn the_body_runs_once_and_its_output_is_the_functions_when_the_lock_is_fre
 }
 
 #[tokio::test]
-async fn skip_is_an_ok_unit_at_once_and_the_body_does_not_run() {
+async fn skip_returns_skipped_value_without_running_body() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let (ran, begun) = (Count::default(), Instant::now());
@@ -120,7 +120,7 @@ async fn skip_is_an_ok_unit_at_once_and_the_body_does_not_run() {
 }
 
 #[tokio::test]
-async fn a_refused_call_leaves_the_holder_alone() {
+async fn conflict_does_not_affect_holder() {
     each_backend(async |fixture| {
         let guard = fixture.another_manager().lock("job:7").acquire().await.unwrap();
         let before = fixture.manager().inspect("job:7").await.unwrap().unwrap();
@@ -138,7 +138,7 @@ async fn a_refused_call_leaves_the_holder_alone() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_users_own_carries_the_locks_error() {
+async fn lock_error_converts_into_custom_error() {
     #[derive(Debug, thiserror::Error)]
     #[error("the shop cannot: {0}")]
     struct ShopError(#[from] LockError);
@@ -155,7 +155,7 @@ async fn an_error_of_the_users_own_carries_the_locks_error() {
 }
 
 #[tokio::test]
-async fn a_body_that_fails_gives_its_own_error() {
+async fn failing_body_returns_its_error_and_frees_lock() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn breaks(locks: &LockManager) -> Result<(), Box<dyn std::error::Error>> {
         Err("the printer is on fire")?;

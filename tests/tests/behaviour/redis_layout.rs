@@ -94,7 +94,7 @@ fn assert_uuid_v4(token: &str) {
 }
 
 #[tokio::test]
-async fn the_lock_is_the_string_key_of_namespace_and_key() {
+async fn lock_is_string_key_prefixed_with_namespace() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     for key in ["job", "order:1%3A2:3", "a b", "Größe {1}", "line\nfeed", "nul\0byte"] {
@@ -110,7 +110,7 @@ async fn the_lock_is_the_string_key_of_namespace_and_key() {
 }
 
 #[tokio::test]
-async fn the_value_is_a_random_token_and_then_the_owner_the_function_and_the_time() {
+async fn value_contains_token_owner_function_and_time() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn job(locks: &LockManager, server: &RedisServer) -> Result<String, LockError> {
         Ok(server.get("lock:job").unwrap())
@@ -132,7 +132,7 @@ async fn the_value_is_a_random_token_and_then_the_owner_the_function_and_the_tim
 }
 
 #[tokio::test]
-async fn the_value_does_not_change_while_the_lock_is_held() {
+async fn value_is_constant_across_renewal_and_reentry() {
     #[distributed_lock(key = "job", ttl = "5s", renew = "50ms", reentrant, manager = locks)]
     async fn job(locks: &LockManager, server: &RedisServer, levels: u8) -> Result<String, LockError> {
         let value = server.get("lock:job").unwrap();
@@ -154,7 +154,7 @@ async fn the_value_does_not_change_while_the_lock_is_held() {
 }
 
 #[tokio::test]
-async fn the_key_has_its_ttl_from_the_first_moment() {
+async fn key_has_ttl_right_after_acquire() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     for ttl in [
@@ -179,7 +179,7 @@ async fn the_key_has_its_ttl_from_the_first_moment() {
 }
 
 #[tokio::test]
-async fn an_acquisition_is_one_pipeline_and_a_release_one_command() {
+async fn acquire_and_release_send_fixed_number_of_commands() {
     let fixture = Fixture::redis().await;
     let commands = Commands::watch(fixture.server().unwrap());
     let locks = fixture.manager();
@@ -200,7 +200,7 @@ async fn an_acquisition_is_one_pipeline_and_a_release_one_command() {
 }
 
 #[tokio::test]
-async fn an_annotated_call_is_four_commands() {
+async fn annotated_call_sends_only_acquire_and_release_commands() {
     #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
     async fn job(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -221,7 +221,7 @@ async fn an_annotated_call_is_four_commands() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_three_commands() {
+async fn conflict_sends_only_acquire_commands() {
     let fixture = Fixture::redis().await;
     let commands = Commands::watch(fixture.server().unwrap());
     let request = fixture.another_manager().lock("job").ttl(Duration::from_secs(60));
@@ -240,7 +240,7 @@ async fn a_refusal_is_three_commands() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_one_command_that_compares_and_sets_the_ttl() {
+async fn renewal_sends_one_command() {
     let fixture = Fixture::redis().await;
     let commands = Commands::watch(fixture.server().unwrap());
     let lock = fixture
@@ -271,7 +271,7 @@ async fn a_renewal_is_one_command_that_compares_and_sets_the_ttl() {
 }
 
 #[tokio::test]
-async fn with_an_empty_namespace_a_plain_client_excludes_us_and_is_excluded_by_us() {
+async fn set_nx_client_and_manager_exclude_each_other() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let locks = fixture.builder().namespace("").connect().await.unwrap();
@@ -292,7 +292,7 @@ async fn with_an_empty_namespace_a_plain_client_excludes_us_and_is_excluded_by_u
 }
 
 #[tokio::test]
-async fn all_helper_keys_are_ours_by_name_and_locks_leave_no_others() {
+async fn released_locks_leave_only_prefixed_helper_keys() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     for number in 0..10 {
@@ -313,7 +313,7 @@ async fn all_helper_keys_are_ours_by_name_and_locks_leave_no_others() {
 }
 
 #[tokio::test]
-async fn a_lock_cannot_have_the_name_of_a_helper_key() {
+async fn key_with_helper_prefix_is_invalid() {
     let fixture = Fixture::redis().await;
     for namespace in ["", "shop:"] {
         let locks = fixture.builder().namespace(namespace).connect().await.unwrap();
@@ -324,7 +324,7 @@ async fn a_lock_cannot_have_the_name_of_a_helper_key() {
 }
 
 #[tokio::test]
-async fn a_thousand_held_locks_have_a_handful_of_keys_beside_theirs() {
+async fn helper_keys_do_not_grow_with_held_locks() {
     let fixture = Fixture::redis().await;
     let (server, manager) = (fixture.server().unwrap(), fixture.manager());
     let mut guards = Vec::new();
@@ -336,7 +336,7 @@ async fn a_thousand_held_locks_have_a_handful_of_keys_beside_theirs() {
 }
 
 #[tokio::test]
-async fn the_number_of_helper_keys_does_not_grow_with_the_number_of_locks() {
+async fn helper_keys_do_not_grow_with_released_locks() {
     let fixture = Fixture::redis().await;
     let (locks, server) = (fixture.manager(), fixture.server().unwrap());
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();

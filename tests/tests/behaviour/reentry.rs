@@ -31,7 +31,7 @@ fn assert_reentered(error: &LockError) {
 }
 
 #[tokio::test]
-async fn without_reentrant_the_manager_api_refuses_a_nested_call_too() {
+async fn nested_request_returns_reentered() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let body = async {
@@ -44,7 +44,7 @@ async fn without_reentrant_the_manager_api_refuses_a_nested_call_too() {
 }
 
 #[tokio::test]
-async fn a_refused_nested_call_does_not_harm_the_surrounding_hold() {
+async fn rejected_nested_call_keeps_outer_lease() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         fails(locks, &Count::default()).await.unwrap_err();
@@ -57,7 +57,7 @@ async fn a_refused_nested_call_does_not_harm_the_surrounding_hold() {
 }
 
 #[tokio::test]
-async fn a_nested_call_two_levels_deeper_is_seen_too() {
+async fn reentry_is_detected_through_intermediate_lock() {
     #[distributed_lock(key = "between", manager = locks)]
     async fn between(locks: &LockManager) -> Result<(), LockError> {
         fails(locks, &Count::default()).await
@@ -71,7 +71,7 @@ async fn a_nested_call_two_levels_deeper_is_seen_too() {
 }
 
 #[tokio::test]
-async fn the_same_key_in_another_namespace_is_no_reentry() {
+async fn same_key_in_another_namespace_is_not_reentry() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager, elsewhere: &LockManager, ran: &Count) -> Result<(), LockError> {
         fails(elsewhere, ran).await
@@ -86,7 +86,7 @@ async fn the_same_key_in_another_namespace_is_no_reentry() {
 }
 
 #[tokio::test]
-async fn with_reentrant_a_nested_call_has_the_same_lease_and_fence() {
+async fn reentrant_call_shares_outer_fencing_token() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(Fence, Fence), LockError> {
         Ok((lease_here().fence(), joins(locks).await?))
@@ -99,7 +99,7 @@ async fn with_reentrant_a_nested_call_has_the_same_lease_and_fence() {
 }
 
 #[tokio::test]
-async fn with_reentrant_a_function_may_call_itself() {
+async fn reentrant_function_can_recurse() {
     #[distributed_lock(key = "job", reentrant, manager = locks)]
     async fn down(locks: &LockManager, levels: u32) -> Result<Vec<Fence>, LockError> {
         let mut fences = vec![lease_here().fence()];
@@ -115,7 +115,7 @@ async fn with_reentrant_a_function_may_call_itself() {
 }
 
 #[tokio::test]
-async fn with_reentrant_a_call_that_is_not_nested_takes_the_lock_as_usual() {
+async fn reentrant_call_that_is_not_nested_acquires_normally() {
     let fixture = Fixture::memory().await;
     joins(fixture.manager()).await.unwrap();
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
@@ -123,7 +123,7 @@ async fn with_reentrant_a_call_that_is_not_nested_takes_the_lock_as_usual() {
 }
 
 #[tokio::test]
-async fn only_the_outermost_end_releases() {
+async fn only_outermost_call_releases() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         for _ in 0..3 {
@@ -141,7 +141,7 @@ async fn only_the_outermost_end_releases() {
 }
 
 #[tokio::test]
-async fn a_nested_call_that_fails_or_is_dropped_does_not_release() {
+async fn failed_or_cancelled_nested_call_does_not_release() {
     #[distributed_lock(key = "job", reentrant, manager = locks)]
     async fn breaks(locks: &LockManager, hangs: bool) -> Result<(), Box<dyn std::error::Error>> {
         if hangs {
@@ -163,7 +163,7 @@ async fn a_nested_call_that_fails_or_is_dropped_does_not_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_hold_has_no_options_of_its_own() {
+async fn nested_call_ignores_its_own_ttl() {
     #[distributed_lock(key = "job", reentrant, ttl = "200ms", renew = false, manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         tokio::time::sleep(ms(400)).await;
@@ -180,7 +180,7 @@ async fn a_nested_hold_has_no_options_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_nested_call_makes_no_traffic() {
+async fn nested_call_sends_no_commands() {
     #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
     async fn outer(locks: &LockManager, commands: &Commands<'_>) -> Result<Vec<String>, LockError> {
         commands.forget();
@@ -200,7 +200,7 @@ async fn a_nested_call_makes_no_traffic() {
 }
 
 #[tokio::test]
-async fn a_nested_guard_joins_the_hold_and_does_not_release_it() {
+async fn nested_guard_shares_lease_without_releasing_it() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async {
@@ -225,7 +225,7 @@ async fn a_nested_guard_joins_the_hold_and_does_not_release_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_ends_every_level_and_is_seen_by_the_outermost() {
+async fn loss_in_nested_call_is_returned_by_outermost_call() {
     #[distributed_lock(key = "job", reentrant, manager = locks)]
     async fn inner(locks: &LockManager) -> Result<(), LockError> {
         std::future::pending().await
@@ -241,7 +241,7 @@ async fn a_loss_ends_every_level_and_is_seen_by_the_outermost() {
 }
 
 #[tokio::test]
-async fn a_nested_call_cannot_join_a_hold_that_is_lost() {
+async fn nested_call_cannot_reenter_lost_lease() {
     #[distributed_lock(key = "job", ttl = "20s", renew = "100ms", on_lost = "continue", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         assert!(others.force_release("job").await?);
@@ -258,7 +258,7 @@ async fn a_nested_call_cannot_join_a_hold_that_is_lost() {
 }
 
 #[tokio::test]
-async fn a_nested_guard_cannot_join_a_hold_that_is_lost() {
+async fn nested_guard_cannot_reenter_lost_lease() {
     let fixture = Fixture::memory().await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let outer = locks.lock("job").ttl(ms(20_000)).renew_every(ms(100));
@@ -272,7 +272,7 @@ async fn a_nested_guard_cannot_join_a_hold_that_is_lost() {
 }
 
 #[tokio::test]
-async fn a_nested_guard_that_outlives_the_body_does_not_keep_the_lock_forever() {
+async fn nested_guard_dropped_after_body_frees_lock() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async { locks.clone().lock("job").reentrant().acquire().await.unwrap() };

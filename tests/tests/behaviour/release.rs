@@ -19,7 +19,7 @@ async fn job(locks: LockManager, gate: Gate) -> Result<u8, LockError> {
 }
 
 #[tokio::test]
-async fn when_a_call_returns_its_lock_is_free_for_the_next_call() {
+async fn lock_is_free_when_annotated_call_returns() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -35,7 +35,7 @@ async fn when_a_call_returns_its_lock_is_free_for_the_next_call() {
 }
 
 #[tokio::test]
-async fn when_run_returns_its_lock_is_free_for_the_next_call() {
+async fn lock_is_free_when_run_returns() {
     each_backend(async |fixture| {
         for _ in 0..10 {
             fixture.manager().lock("job").run(async {}).await.unwrap();
@@ -46,7 +46,7 @@ async fn when_run_returns_its_lock_is_free_for_the_next_call() {
 }
 
 #[tokio::test]
-async fn a_dropped_body_frees_its_lock_at_once_in_a_local_set() {
+async fn body_aborted_in_local_set_frees_lock() {
     each_backend(async |fixture| {
         let gate = Gate::default();
         let set = tokio::task::LocalSet::new();
@@ -62,7 +62,7 @@ async fn a_dropped_body_frees_its_lock_at_once_in_a_local_set() {
 }
 
 #[tokio::test]
-async fn a_future_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() {
+async fn body_dropped_after_its_runtime_frees_lock() {
     each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         tokio::task::spawn_blocking(move || {
@@ -85,7 +85,7 @@ async fn a_future_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() 
 }
 
 #[tokio::test]
-async fn a_release_deletes_only_our_own_token() {
+async fn release_does_not_delete_foreign_token() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let gate = Gate::default();
@@ -99,7 +99,7 @@ async fn a_release_deletes_only_our_own_token() {
 }
 
 #[tokio::test]
-async fn no_lease_is_renewed_after_its_body_is_gone() {
+async fn renewal_stops_after_guard_is_dropped() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let lock = fixture.manager().lock("job").ttl(ms(20_000)).renew_every(ms(100));
@@ -139,12 +139,12 @@ async fn drop_one_body_and_let_one_panic(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_dropped_or_panicking_body_frees_its_lock_long_before_its_ttl() {
+async fn cancelled_or_panicking_body_frees_lock_before_ttl() {
     each_backend(drop_one_body_and_let_one_panic).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_or_panicking_body_frees_its_lock_within_milliseconds() {
+async fn cancelled_or_panicking_body_frees_lock_within_milliseconds() {
     let start = tokio::time::Instant::now();
     drop_one_body_and_let_one_panic(Fixture::memory().await).await;
     assert!(start.elapsed() <= ms(10), "after {:?}", start.elapsed());
@@ -156,7 +156,7 @@ async fn guard(locks: &LockManager) -> LockGuard {
 }
 
 #[tokio::test]
-async fn after_the_drop_of_a_guard_its_lease_is_not_held() {
+async fn dropped_guard_ends_lease_and_frees_lock() {
     each_backend(async |fixture| {
         let guard = guard(fixture.manager()).await;
         let lease = guard.lease().clone();
@@ -168,7 +168,7 @@ async fn after_the_drop_of_a_guard_its_lease_is_not_held() {
 }
 
 #[tokio::test]
-async fn the_drop_of_a_guard_in_a_panic_frees_its_lock() {
+async fn guard_dropped_by_panic_frees_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager().clone();
         let task = spawn(async move {
@@ -182,7 +182,7 @@ async fn the_drop_of_a_guard_in_a_panic_frees_its_lock() {
 }
 
 #[tokio::test]
-async fn the_drop_of_a_guard_on_a_thread_without_a_runtime_frees_its_lock() {
+async fn guard_dropped_on_plain_thread_frees_lock() {
     each_backend(async |fixture| {
         let guard = guard(fixture.manager()).await;
         std::thread::spawn(move || drop(guard)).join().unwrap();
@@ -192,7 +192,7 @@ async fn the_drop_of_a_guard_on_a_thread_without_a_runtime_frees_its_lock() {
 }
 
 #[tokio::test]
-async fn a_guard_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() {
+async fn guard_dropped_after_its_runtime_frees_lock() {
     each_backend(async |fixture| {
         for make in [runtime, threaded_runtime] {
             let locks = fixture.manager().clone();
@@ -215,7 +215,7 @@ async fn a_guard_that_outlives_its_runtime_frees_its_lock_when_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_guard_dropped_at_the_end_of_block_on_frees_its_lock() {
+async fn guard_dropped_just_before_its_runtime_frees_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager().clone();
         let run = move || {
@@ -230,7 +230,7 @@ async fn a_guard_dropped_at_the_end_of_block_on_frees_its_lock() {
 }
 
 #[tokio::test]
-async fn a_lock_is_freed_when_its_guard_outlives_every_handle_of_the_manager() {
+async fn guard_can_be_released_after_manager_is_dropped() {
     each_backend(async |fixture| {
         let locks = fixture.builder().connect().await.unwrap();
         let guard = guard(&locks).await;
@@ -243,7 +243,7 @@ async fn a_lock_is_freed_when_its_guard_outlives_every_handle_of_the_manager() {
 }
 
 #[tokio::test]
-async fn a_dropped_guard_is_freed_when_it_outlives_every_handle_of_the_manager() {
+async fn guard_dropped_after_its_manager_frees_lock() {
     each_backend(async |fixture| {
         let locks = fixture.builder().connect().await.unwrap();
         let guard = guard(&locks).await;
@@ -255,7 +255,7 @@ async fn a_dropped_guard_is_freed_when_it_outlives_every_handle_of_the_manager()
 }
 
 #[tokio::test]
-async fn a_dropped_guard_never_refuses_the_next_call_of_its_manager() {
+async fn dropped_guard_never_blocks_next_call_of_its_manager() {
     each_backend(async |fixture| {
         let job = || fixture.manager().lock("job");
         for number in 0..50 {
@@ -272,7 +272,7 @@ async fn a_dropped_guard_never_refuses_the_next_call_of_its_manager() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_memory_a_lock_is_free_for_everyone_when_its_guard_is_dropped() {
+async fn dropped_guard_frees_memory_lock_synchronously() {
     let fixture = Fixture::memory().await;
     for locks in [fixture.manager(), fixture.another_manager()].repeat(100) {
         assert!(locks.lock("job").try_acquire().await.unwrap().is_some());
@@ -288,7 +288,7 @@ async fn panics(locks: &LockManager, at_once: bool) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn a_body_that_panics_before_its_first_await_releases() {
+async fn body_panicking_before_first_await_frees_lock() {
     each_backend(async |fixture| {
         let manager = fixture.manager().clone();
         let error = spawn(async move { panics(&manager, true).await }).await.unwrap_err();
@@ -299,7 +299,7 @@ async fn a_body_that_panics_before_its_first_await_releases() {
 }
 
 #[test]
-fn a_panic_that_ends_block_on_releases() {
+fn panic_out_of_block_on_frees_lock() {
     let server = RedisServer::start();
     let runtime = runtime();
     let manager = runtime.block_on(LockManager::connect(&server.url())).unwrap();
@@ -309,7 +309,7 @@ fn a_panic_that_ends_block_on_releases() {
 }
 
 #[test]
-fn a_guard_dropped_at_the_end_of_block_on_releases() {
+fn guard_dropped_on_idle_runtime_frees_lock() {
     let server = RedisServer::start();
     let runtime = runtime();
     let manager = runtime.block_on(LockManager::connect(&server.url())).unwrap();
@@ -321,7 +321,7 @@ fn a_guard_dropped_at_the_end_of_block_on_releases() {
 }
 
 #[tokio::test]
-async fn a_guard_outlives_its_manager() {
+async fn guard_is_renewed_after_manager_is_dropped() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
     let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(200));
@@ -333,7 +333,7 @@ async fn a_guard_outlives_its_manager() {
 }
 
 #[tokio::test]
-async fn the_last_manager_dropped_right_after_its_guard_still_releases() {
+async fn release_completes_when_manager_is_dropped_right_after_guard() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -343,7 +343,7 @@ async fn the_last_manager_dropped_right_after_its_guard_still_releases() {
 }
 
 #[tokio::test]
-async fn a_thousand_guards_dropped_at_once_release() {
+async fn thousand_guards_dropped_together_free_their_locks() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
     let mut guards = Vec::new();
@@ -358,7 +358,7 @@ async fn a_thousand_guards_dropped_at_once_release() {
 }
 
 #[tokio::test]
-async fn nothing_is_renewed_after_its_body_is_gone() {
+async fn renewal_stops_after_body_ends() {
     let fixture = Fixture::redis().await;
     let (server, manager) = (fixture.server().unwrap(), fixture.manager());
     let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(100));

@@ -8,7 +8,7 @@ use lock_tests::{Fixture, each_backend, until_renewed};
 use tokio::time::Instant;
 
 #[tokio::test]
-async fn renew_says_how_often_the_lease_is_renewed() {
+async fn renew_option_sets_renewal_interval() {
     #[distributed_lock(key = "job", ttl = "60s", renew = "100ms", manager = locks)]
     async fn often(locks: &LockManager) -> Result<(), LockError> {
         // By default the first renewal would be after 20 s.
@@ -19,7 +19,7 @@ async fn renew_says_how_often_the_lease_is_renewed() {
 }
 
 #[tokio::test]
-async fn renew_false_ends_the_lease_after_one_ttl() {
+async fn unrenewed_lease_expires_after_one_ttl() {
     const TTL: Duration = ms(500);
     #[distributed_lock(key = "job", ttl = "500ms", renew = false, manager = locks)]
     async fn long(locks: &LockManager) -> Result<(), LockError> {
@@ -36,7 +36,7 @@ async fn renew_false_ends_the_lease_after_one_ttl() {
 }
 
 #[tokio::test]
-async fn after_max_hold_the_lock_is_free_for_others_even_if_the_body_goes_on() {
+async fn max_hold_frees_lock_even_if_body_continues() {
     #[distributed_lock(key = "job", ttl = "500ms", max_hold = "800ms", on_lost = "continue", manager = locks)]
     async fn goes_on(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         others
@@ -54,7 +54,7 @@ async fn after_max_hold_the_lock_is_free_for_others_even_if_the_body_goes_on() {
 }
 
 #[tokio::test]
-async fn a_lease_is_valid_for_ttl_less_drift_from_before_the_request() {
+async fn lease_lasts_ttl_minus_drift_from_before_request() {
     each_backend(async |fixture| {
         let ttl = Duration::from_secs(10);
         let before = Instant::now();
@@ -71,7 +71,7 @@ async fn a_lease_is_valid_for_ttl_less_drift_from_before_the_request() {
 }
 
 #[tokio::test]
-async fn the_lock_in_the_backend_outlives_the_lease() {
+async fn server_ttl_outlasts_local_deadline() {
     each_backend(async |fixture| {
         for _ in 0..5 {
             let request = fixture.manager().lock("job").ttl(ms(1000)).never_renew();

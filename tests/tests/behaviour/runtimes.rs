@@ -21,7 +21,7 @@ use crate::support::key_here;
 const IN_ONE_POLL: u64 = 150;
 
 #[test]
-fn a_manager_in_memory_may_be_made_outside_a_runtime() {
+fn in_memory_manager_can_be_created_outside_runtime() {
     let locks = LockManager::in_memory();
     let key = runtime().block_on(async { locks.lock("job").run(async { key_here() }).await });
     assert_eq!(key.unwrap(), "job");
@@ -83,7 +83,7 @@ async fn everything(locks: LockManager, others: LockManager) {
 }
 
 #[tokio::test]
-async fn a_runtime_without_timers_and_sockets_is_enough() {
+async fn locks_work_on_runtime_without_timers_or_io() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
         let bare = move || {
@@ -97,7 +97,7 @@ async fn a_runtime_without_timers_and_sockets_is_enough() {
 }
 
 #[tokio::test]
-async fn no_runtime_is_enough() {
+async fn locks_work_without_tokio_runtime() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
         let thread = std::thread::spawn(move || block_on(everything(locks, others)));
@@ -148,7 +148,7 @@ fn calls_in_one_poll(locks: &LockManager) {
 }
 
 #[test]
-fn another_executor_may_run_any_number_of_calls_inside_one_poll_of_a_tokio_task() {
+fn foreign_executor_inside_tokio_task_does_not_exhaust_budget() {
     for make in [runtime, threaded_runtime] {
         make().block_on(each_backend(async |fixture| {
             let locks = fixture.manager().clone();
@@ -159,11 +159,11 @@ fn another_executor_may_run_any_number_of_calls_inside_one_poll_of_a_tokio_task(
 }
 
 #[test]
-fn a_manager_that_is_dropped_leaves_no_thread_behind() {
+fn dropped_managers_leave_no_threads() {
     fn threads() -> usize {
         lock_tests::platform::threads(std::process::id())
     }
-    const TEST: &str = "runtimes::a_manager_that_is_dropped_leaves_no_thread_behind";
+    const TEST: &str = "runtimes::dropped_managers_leave_no_threads";
     crate::manager::in_its_own_process(TEST, async || {
         each_backend(async |fixture| {
             fixture.manager().lock("warm").run(async {}).await.unwrap();
@@ -187,7 +187,7 @@ fn connected(server: &RedisServer) -> LockManager {
 }
 
 #[test]
-fn a_hundred_runtimes_one_after_the_other_share_a_manager() {
+fn manager_works_across_successive_runtimes() {
     let server = RedisServer::start();
     let manager = connected(&server);
     for _ in 0..100 {
@@ -196,7 +196,7 @@ fn a_hundred_runtimes_one_after_the_other_share_a_manager() {
 }
 
 #[test]
-fn a_waiter_on_one_runtime_is_woken_by_a_release_on_another() {
+fn waiter_acquires_lock_released_on_another_runtime() {
     let server = RedisServer::start();
     let manager = connected(&server);
     let guard = runtime().block_on(manager.lock("job").ttl(LONG).acquire()).unwrap();
@@ -214,7 +214,7 @@ fn a_waiter_on_one_runtime_is_woken_by_a_release_on_another() {
 }
 
 #[test]
-fn a_shutdown_gives_bodies_their_time_though_its_caller_s_clock_is_paused() {
+fn paused_caller_clock_does_not_shorten_shutdown_grace_period() {
     let server = RedisServer::start();
     let manager = connected(&server);
     let guard = runtime().block_on(manager.lock("job").acquire()).unwrap();
@@ -242,7 +242,7 @@ async fn tasks_left_by(work: impl Future<Output = ()>) -> usize {
 }
 
 #[tokio::test]
-async fn a_call_leaves_no_task_on_the_callers_runtime() {
+async fn call_leaves_no_task_on_caller_runtime() {
     let fixture = Fixture::redis().await;
     let manager = fixture.manager();
     assert_eq!(
@@ -252,7 +252,7 @@ async fn a_call_leaves_no_task_on_the_callers_runtime() {
 }
 
 #[tokio::test]
-async fn managers_that_are_dropped_close_their_connections() {
+async fn dropped_managers_close_their_connections() {
     let server = RedisServer::start();
     for _ in 0..20 {
         let manager = LockManager::connect(&server.url()).await.unwrap();
@@ -266,7 +266,7 @@ async fn managers_that_are_dropped_close_their_connections() {
 }
 
 #[tokio::test]
-async fn calls_that_are_over_leave_no_connection_more() {
+async fn finished_calls_do_not_accumulate_connections() {
     let server = RedisServer::start();
     let manager = LockManager::connect(server.url()).await.unwrap();
     let ours = || server.cli(&["CLIENT", "LIST"]).matches("user=default").count();

@@ -40,7 +40,7 @@ async fn granted(waits: JoinHandle<Result<LockGuard, LockError>>) -> LockGuard {
 }
 
 #[tokio::test]
-async fn shared_holders_exclude_only_those_who_want_the_lock_alone() {
+async fn readers_share_lock_and_exclude_writers() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let first = try_now(reader(one)).await.unwrap();
@@ -59,7 +59,7 @@ async fn shared_holders_exclude_only_those_who_want_the_lock_alone() {
 }
 
 #[tokio::test]
-async fn whoever_waits_for_the_lock_alone_is_passed_over_by_no_later_shared_call() {
+async fn waiting_writer_is_not_overtaken_by_later_readers() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let early = try_now(reader(one)).await.unwrap();
@@ -81,7 +81,7 @@ async fn whoever_waits_for_the_lock_alone_is_passed_over_by_no_later_shared_call
 }
 
 #[tokio::test]
-async fn shared_calls_go_on_when_the_one_before_them_gives_up() {
+async fn readers_proceed_when_waiting_writer_is_cancelled() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _early = try_now(reader(one)).await.unwrap();
@@ -94,7 +94,7 @@ async fn shared_calls_go_on_when_the_one_before_them_gives_up() {
 }
 
 #[tokio::test]
-async fn at_most_so_many_calls_hold_a_lock_with_permits() {
+async fn permits_limit_number_of_holders() {
     each_backend(async |fixture| {
         let managers = [fixture.manager(), fixture.another_manager()];
         let export = |index: usize| woken(managers[index % 2]).permits(4);
@@ -117,7 +117,7 @@ async fn at_most_so_many_calls_hold_a_lock_with_permits() {
 }
 
 #[tokio::test]
-async fn the_number_of_permits_of_each_caller_counts_for_itself() {
+async fn each_caller_applies_its_own_permit_limit() {
     each_backend(async |fixture| {
         let (old, new) = (fixture.manager(), fixture.another_manager());
         let mut guards = Vec::new();
@@ -139,7 +139,7 @@ async fn the_number_of_permits_of_each_caller_counts_for_itself() {
 }
 
 #[tokio::test]
-async fn a_caller_with_fewer_permits_is_passed_over_by_no_later_one_with_more() {
+async fn waiter_with_lower_permit_limit_is_not_overtaken() {
     each_backend(async |fixture| {
         let (old, new) = (fixture.manager(), fixture.another_manager());
         let holders = [
@@ -157,7 +157,7 @@ async fn a_caller_with_fewer_permits_is_passed_over_by_no_later_one_with_more() 
 }
 
 #[tokio::test]
-async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
+async fn exclusive_shared_and_permit_modes_exclude_each_other() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let requests = [one.lock(KEY), one.lock(KEY).shared(), one.lock(KEY).permits(3)];
@@ -181,7 +181,7 @@ async fn exclusive_calls_shared_calls_and_permits_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_forced_release_ends_all_holders() {
+async fn force_release_ends_all_shared_leases() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let holders = [
@@ -201,7 +201,7 @@ async fn a_forced_release_ends_all_holders() {
 }
 
 #[tokio::test]
-async fn the_oldest_holder_is_named() {
+async fn inspect_and_conflict_report_oldest_shared_holder() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let named = async |owner: &str| {
@@ -225,7 +225,7 @@ async fn the_oldest_holder_is_named() {
 }
 
 #[tokio::test]
-async fn fences_of_shared_holders_lie_between_those_of_the_holders_before_and_after() {
+async fn reader_fencing_tokens_lie_between_those_of_writers() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..20 {
@@ -248,7 +248,7 @@ async fn fences_of_shared_holders_lie_between_those_of_the_holders_before_and_af
 }
 
 #[tokio::test]
-async fn a_shared_holder_that_wants_the_lock_alone_is_refused_and_does_not_wait_for_itself() {
+async fn nested_upgrade_to_exclusive_returns_reentered() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let body = reader(locks).run(async {
@@ -270,7 +270,7 @@ async fn a_shared_holder_that_wants_the_lock_alone_is_refused_and_does_not_wait_
 }
 
 #[tokio::test]
-async fn a_shared_lock_can_stay_taken_after_its_release() {
+async fn hold_at_least_applies_to_shared_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let began = Instant::now();

@@ -79,7 +79,7 @@ where
 }
 
 #[tokio::test]
-async fn a_body_goes_on_under_its_lock_and_a_shutdown_waits_for_it() {
+async fn shielded_body_keeps_lock_and_delays_shutdown() {
     each_backend(async |fixture| {
         let shop = Shop::on(fixture.manager());
         let own = shop.clone();
@@ -97,7 +97,7 @@ async fn a_body_goes_on_under_its_lock_and_a_shutdown_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_call_that_still_waits_is_dropped_at_once() {
+async fn shielded_waiter_is_cancelled_at_once() {
     each_backend(async |fixture| {
         let shop = Shop::on(fixture.manager());
         let _holder = fixture.another_manager().lock("order").acquire().await.unwrap();
@@ -113,21 +113,21 @@ async fn a_call_that_still_waits_is_dropped_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_further_call_begins_for_a_caller_that_has_gone() {
+async fn shield_starts_no_new_call_after_caller_is_dropped() {
     let shop = Shop::on(&LockManager::in_memory());
     let lines = hang_up(&shop, SECOND * 5, async |shop| while shop.pack(SECOND).await.is_ok() {});
     assert_eq!(lines.await, ["packing", "packed", "dropped"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_stops_the_body_and_the_compensation_runs_to_its_end() {
+async fn shield_lets_compensation_finish_after_lost_lease() {
     let shop = Shop::on(&LockManager::in_memory());
     let lines = hang_up(&shop, SECOND * 5, async |shop| shop.pack_for_ever().await);
     assert_eq!(lines.await, ["unpacked", "dropped"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_counts_until_another_task_drops_it() {
+async fn shield_lasts_until_moved_guard_is_dropped() {
     let shop = Shop::on(&LockManager::in_memory());
     let lines = hang_up(&shop, SECOND, async |shop| {
         let guard = shop.locks.lock("order").acquire().await.unwrap();
@@ -143,7 +143,7 @@ async fn a_guard_counts_until_another_task_drops_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_counts_for_each_shield_around_it() {
+async fn nested_shields_both_wait_for_body() {
     let shop = Shop::on(&LockManager::in_memory());
     let lines = hang_up(&shop, SECOND * 2, async |shop| {
         shield(async move { shop.pack(SECOND).await }).await
@@ -152,7 +152,7 @@ async fn a_lease_counts_for_each_shield_around_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_a_leader_nor_a_lease_from_outside_counts() {
+async fn shield_ignores_leader_and_outer_leases() {
     let shop = Shop::on(&LockManager::in_memory());
     let leads = async |shop: Shop| shop.locks.lock("order").lead(|_| pending::<()>()).await;
     assert_eq!(hang_up(&shop, Duration::ZERO, leads).await, ["dropped"]);
@@ -164,7 +164,7 @@ async fn neither_a_leader_nor_a_lease_from_outside_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_the_limit_the_future_is_dropped() {
+async fn shield_drops_future_after_limit() {
     let locks = LockManager::in_memory();
     for limit in [None, Some(SECOND * 3)] {
         let own = locks.clone();
@@ -183,7 +183,7 @@ async fn after_the_limit_the_future_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_panic_reaches_the_caller_and_frees_the_lock() {
+async fn shielded_panic_reaches_caller_and_frees_lock() {
     let locks = LockManager::in_memory();
     let own = locks.clone();
     let body = async {
@@ -196,7 +196,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 }
 
 #[test]
-fn without_a_runtime_the_future_is_dropped() {
+fn shield_without_runtime_drops_future() {
     let shop = Shop::on(&LockManager::in_memory());
     let (own, dropped) = (shop.clone(), LogOnDrop(shop.log.clone()));
     let shielded = shield(async move {
@@ -208,7 +208,7 @@ fn without_a_runtime_the_future_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_shield_each_function_is_warned_about_once_a_minute() {
+async fn unshielded_cancellation_warns_once_per_minute_per_function() {
     let (traces, locks) = (Traces::of_process(), LockManager::in_memory());
     let warnings = |function: &str| {
         let events = traces.events(|event| event.is_warning() && event.fields.get("function") == function);
@@ -233,7 +233,7 @@ async fn without_a_shield_each_function_is_warned_about_once_a_minute() {
 }
 
 #[tokio::test]
-async fn behind_the_layer_a_handler_goes_on_when_its_client_hangs_up() {
+async fn shield_layer_keeps_handler_running_after_client_disconnects() {
     for (is_shielded, expected) in [(true, &["shipped", "dropped"][..]), (false, &["dropped"])] {
         let shop = Shop::on(&LockManager::in_memory());
         let own = shop.clone();
@@ -269,7 +269,7 @@ async fn behind_the_layer_a_handler_goes_on_when_its_client_hangs_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_future_that_two_callers_share_goes_on_for_the_one_that_stays() {
+async fn shared_future_completes_for_remaining_shielded_caller() {
     let shop = Shop::on(&LockManager::in_memory());
     let work = futures_util::FutureExt::shared(async move {
         shop.pack(SECOND * 2).await.unwrap();

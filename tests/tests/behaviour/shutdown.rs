@@ -24,7 +24,7 @@ fn assert_shut_down(error: &LockError) {
 }
 
 #[tokio::test]
-async fn while_it_shuts_down_there_are_no_new_holds() {
+async fn shutdown_rejects_new_calls_and_waits_for_running_body() {
     each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
@@ -48,7 +48,7 @@ async fn while_it_shuts_down_there_are_no_new_holds() {
 }
 
 #[tokio::test]
-async fn bodies_that_still_run_after_the_grace_are_lost_as_shut_down() {
+async fn body_running_after_grace_period_is_lost() {
     each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
@@ -66,7 +66,7 @@ async fn bodies_that_still_run_after_the_grace_are_lost_as_shut_down() {
 }
 
 #[tokio::test]
-async fn every_hold_is_released_when_shutdown_returns() {
+async fn shutdown_releases_every_held_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let mut guards = Vec::new();
@@ -86,7 +86,7 @@ async fn every_hold_is_released_when_shutdown_returns() {
 }
 
 #[tokio::test]
-async fn a_release_in_the_background_is_done_when_shutdown_returns() {
+async fn shutdown_waits_for_background_releases() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         for number in 0..10 {
@@ -104,7 +104,7 @@ async fn a_release_in_the_background_is_done_when_shutdown_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn during_the_grace_leases_are_renewed() {
+async fn leases_are_renewed_during_grace_period() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
     async fn long(locks: LockManager, gate: Gate) -> Result<bool, LockError> {
         gate.entered_and_open();
@@ -120,7 +120,7 @@ async fn during_the_grace_leases_are_renewed() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_refused_when_its_manager_shuts_down() {
+async fn shutdown_ends_waiters_with_shut_down() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let _held = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
@@ -137,7 +137,7 @@ async fn a_waiter_is_refused_when_its_manager_shuts_down() {
 }
 
 #[tokio::test]
-async fn all_clones_of_a_manager_are_shut_down_and_no_other_manager() {
+async fn shutdown_affects_clones_but_not_other_managers() {
     let fixture = Fixture::memory().await;
     let clone = fixture.manager().clone();
     soon("it shuts down", clone.shutdown(LONG)).await;
@@ -146,7 +146,7 @@ async fn all_clones_of_a_manager_are_shut_down_and_no_other_manager() {
 }
 
 #[tokio::test]
-async fn shutdown_may_be_called_again_and_side_by_side() {
+async fn shutdown_can_be_called_repeatedly_and_concurrently() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -160,7 +160,7 @@ async fn shutdown_may_be_called_again_and_side_by_side() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_does_not_wait_for_guards_that_hold_nothing_any_more() {
+async fn shutdown_does_not_wait_for_expired_guard() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let request = locks.lock("expired").ttl(ms(1000)).never_renew();
@@ -171,7 +171,7 @@ async fn shutdown_does_not_wait_for_guards_that_hold_nothing_any_more() {
 }
 
 #[tokio::test]
-async fn a_second_shutdown_does_not_wait_for_what_the_first_has_ended() {
+async fn second_shutdown_does_not_wait_for_ended_lease() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -181,7 +181,7 @@ async fn a_second_shutdown_does_not_wait_for_what_the_first_has_ended() {
 }
 
 #[tokio::test]
-async fn a_body_that_goes_on_after_a_loss_learns_of_the_shutdown() {
+async fn continuing_body_observes_shutdown() {
     #[distributed_lock(key = "job", ttl = "60s", on_lost = "continue", manager = locks)]
     async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
         gate.entered_and_open();
@@ -200,7 +200,7 @@ async fn a_body_that_goes_on_after_a_loss_learns_of_the_shutdown() {
 }
 
 #[tokio::test]
-async fn a_shutdown_works_from_another_runtime() {
+async fn shutdown_works_from_another_runtime() {
     each_backend(async |fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
         let call = spawn(job(locks.clone(), gate.clone()));
@@ -216,7 +216,7 @@ async fn a_shutdown_works_from_another_runtime() {
 }
 
 #[tokio::test]
-async fn shutdown_waits_for_the_compensation_of_a_body_that_it_has_stopped() {
+async fn shutdown_waits_for_compensation_of_stopped_body() {
     #[distributed_lock(key = "job", ttl = "60s", compensate = undo(&undone), manager = locks)]
     async fn endless(locks: LockManager, gate: Gate, undone: Count) -> Result<(), LockError> {
         gate.pass().await;
@@ -265,7 +265,7 @@ fn is_shut_down<T>(outcome: Result<T, LockError>) -> bool {
 }
 
 #[tokio::test]
-async fn a_running_body_gets_every_kind_of_second_lock() {
+async fn running_body_acquires_more_locks_during_grace_period() {
     #[distributed_lock(key = "annotated", manager = locks)]
     async fn annotated(locks: &LockManager) -> Result<(), LockError> {
         deeper(locks).await
@@ -294,7 +294,7 @@ async fn a_running_body_gets_every_kind_of_second_lock() {
 }
 
 #[tokio::test]
-async fn a_task_spawned_by_a_running_body_gets_no_lock() {
+async fn task_spawned_during_grace_period_gets_no_lock() {
     let locks = LockManager::in_memory();
     let refused = in_a_shutdown(&locks, LONG, |locks: LockManager| async move {
         let spawned = spawn(locks.lock("second").acquire());
@@ -304,7 +304,7 @@ async fn a_task_spawned_by_a_running_body_gets_no_lock() {
 }
 
 #[tokio::test]
-async fn a_running_body_waits_for_a_second_lock_that_is_taken() {
+async fn nested_waiters_keep_waiting_during_grace_period() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = fixture.another_manager().lock("second").acquire().await.unwrap();
@@ -333,7 +333,7 @@ async fn a_running_body_waits_for_a_second_lock_that_is_taken() {
 }
 
 #[tokio::test]
-async fn a_body_that_takes_lock_after_lock_ends_with_the_grace() {
+async fn body_acquiring_in_loop_stops_when_grace_period_ends() {
     each_backend(async |fixture| {
         let outcome = in_a_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
             let mut count = 0_u32;
@@ -357,7 +357,7 @@ async fn a_body_that_takes_lock_after_lock_ends_with_the_grace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_call_that_waits_is_refused_when_the_grace_is_over() {
+async fn nested_waiter_fails_when_grace_period_ends() {
     let fixture = Fixture::memory().await;
     let request = fixture.another_manager().lock("taken").ttl(LONG);
     let _taken = request.acquire().await.unwrap();

@@ -80,7 +80,7 @@ async fn run_until_taken_away(fixture: &Fixture, body: impl Future<Output = ()>)
 }
 
 #[tokio::test]
-async fn a_subscriber_that_panics_does_not_keep_a_body_from_being_stopped() {
+async fn body_is_cancelled_despite_panicking_subscriber() {
     each_backend(async |fixture| {
         let (_here, panics) = panics_at_warnings();
         let error = run_until_taken_away(&fixture, pending()).await;
@@ -91,7 +91,7 @@ async fn a_subscriber_that_panics_does_not_keep_a_body_from_being_stopped() {
 }
 
 #[tokio::test]
-async fn a_subscriber_that_panics_does_not_end_the_renewal_of_other_leases() {
+async fn panicking_subscriber_stops_neither_expiry_nor_other_renewals() {
     async fn renewed(locks: &LockManager, what: &str, guard: &lock_runtime::LockGuard) {
         let mut last = guard.lease().remaining();
         eventually(what, BELOW_DEFAULT_WAIT, async || {
@@ -117,7 +117,7 @@ async fn a_subscriber_that_panics_does_not_end_the_renewal_of_other_leases() {
 }
 
 #[tokio::test]
-async fn a_subscriber_that_takes_its_time_does_not_keep_a_body_from_being_stopped() {
+async fn body_is_cancelled_despite_blocking_subscriber() {
     struct Says(Arc<AtomicBool>);
     impl Drop for Says {
         fn drop(&mut self) {

@@ -19,7 +19,7 @@ async fn encoded(value: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_value_is_encoded_where_it_holds_a_separator_a_brace_a_space_a_percent_or_a_control_character() {
+async fn reserved_and_control_characters_are_percent_encoded() {
     let encodings = [
         (" ", "%20"),
         ("%", "%25"),
@@ -44,7 +44,7 @@ async fn a_value_is_encoded_where_it_holds_a_separator_a_brace_a_space_a_percent
 }
 
 #[tokio::test]
-async fn every_other_character_of_a_value_stays_as_it_is() {
+async fn other_characters_are_not_encoded() {
     for value in [
         "azAZ09",
         "-_.~!*'()",
@@ -60,7 +60,7 @@ async fn every_other_character_of_a_value_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn an_empty_value_leaves_its_place_empty() {
+async fn empty_value_leaves_empty_segment() {
     let locks = LockManager::in_memory();
     assert_eq!(pair(&locks, "", "").await.unwrap(), "order::");
     assert_eq!(pair(&locks, "", "x").await.unwrap(), "order::x");
@@ -73,7 +73,7 @@ async fn pair(locks: &LockManager, a: &str, b: &str) -> Key {
 }
 
 #[tokio::test]
-async fn doubled_brackets_stand_for_themselves() {
+async fn doubled_angle_brackets_are_literal() {
     #[distributed_lock(key = "<<a>>:<id>:<<<id>>>", manager = locks)]
     async fn bracketed(locks: &LockManager, id: u8) -> Key {
         Ok(key_here())
@@ -82,7 +82,7 @@ async fn doubled_brackets_stand_for_themselves() {
 }
 
 #[tokio::test]
-async fn a_template_may_have_no_placeholder() {
+async fn template_may_have_no_placeholder() {
     #[distributed_lock(key = "nightly report", manager = locks)]
     async fn nightly(locks: &LockManager) -> Key {
         Ok(key_here())
@@ -91,7 +91,7 @@ async fn a_template_may_have_no_placeholder() {
 }
 
 #[tokio::test]
-async fn the_literal_text_of_a_template_is_not_encoded() {
+async fn literal_template_text_is_not_encoded() {
     #[distributed_lock(key = "{größe} 100% a/b|c#d:<id>", manager = locks)]
     async fn literal(locks: &LockManager, id: u8) -> Key {
         Ok(key_here())
@@ -103,7 +103,7 @@ async fn the_literal_text_of_a_template_is_not_encoded() {
 }
 
 #[tokio::test]
-async fn one_parameter_may_stand_in_a_template_twice() {
+async fn parameter_may_appear_twice_in_template() {
     #[distributed_lock(key = "<id>:again:<id>", manager = locks)]
     async fn twice(locks: &LockManager, id: &str) -> Key {
         Ok(key_here())
@@ -137,7 +137,7 @@ const ORDER: Order = Order {
 };
 
 #[tokio::test]
-async fn a_placeholder_is_a_path_of_fields_tuple_fields_and_methods() {
+async fn placeholder_accepts_fields_tuple_indexes_and_methods() {
     #[distributed_lock(
         key = "<order.id>:<order.customer.name>:<order.customer.short()>:<order.lines.0>:<order.lines.1.0>:<order.lines.1.1.abs()>",
         manager = locks
@@ -150,7 +150,7 @@ async fn a_placeholder_is_a_path_of_fields_tuple_fields_and_methods() {
 }
 
 #[tokio::test]
-async fn a_placeholder_may_begin_at_self() {
+async fn placeholder_may_start_with_self() {
     struct Shop {
         locks: LockManager,
         name: String,
@@ -173,7 +173,7 @@ async fn a_placeholder_may_begin_at_self() {
 }
 
 #[tokio::test]
-async fn a_value_is_formatted_with_display() {
+async fn value_is_formatted_with_display() {
     struct Loud;
     impl fmt::Display for Loud {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -193,7 +193,7 @@ async fn a_value_is_formatted_with_display() {
 }
 
 #[tokio::test]
-async fn a_placeholder_may_name_what_a_pattern_binds() {
+async fn placeholder_may_name_pattern_binding() {
     #[distributed_lock(key = "<a>:<b>", manager = locks)]
     async fn taken_apart(locks: &LockManager, (a, _): (u8, u8), Named { b }: Named) -> Key {
         Ok(format!("{} {a} {b}", key_here()))

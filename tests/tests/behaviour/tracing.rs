@@ -35,7 +35,7 @@ async fn a_warning(key: &str, names: &str) {
 }
 
 #[tokio::test]
-async fn every_hold_has_a_span_with_its_key_owner_fence_times_and_outcome() {
+async fn span_records_key_owner_fence_times_and_outcome() {
     #[distributed_lock(key = "traced:<backend>", manager = locks)]
     async fn job(locks: &LockManager, backend: &str) -> Result<String, LockError> {
         Ok(lease_here().fence().to_string())
@@ -54,7 +54,7 @@ async fn every_hold_has_a_span_with_its_key_owner_fence_times_and_outcome() {
 }
 
 #[tokio::test]
-async fn every_hold_has_one_span_and_a_nested_call_has_none_of_its_own() {
+async fn nested_call_creates_no_extra_span() {
     #[distributed_lock(key = "traced nested:<backend>", reentrant, manager = locks)]
     async fn job(locks: &LockManager, backend: &str, levels: u8) -> Result<(), LockError> {
         if levels > 0 {
@@ -72,7 +72,7 @@ async fn every_hold_has_one_span_and_a_nested_call_has_none_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_guard_has_a_span_too() {
+async fn guard_span_records_owner_and_fence() {
     Traces::of_process();
     let fixture = Fixture::memory().await;
     let key = format!("traced guard:{}", fixture.name());
@@ -84,7 +84,7 @@ async fn a_guard_has_a_span_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_outcome_of_a_lost_hold_is_another_than_that_of_a_good_one() {
+async fn span_outcome_distinguishes_lost_from_released() {
     Traces::of_process();
     let fixture = Fixture::memory().await;
     let key = |kind: &str| format!("traced {kind}:{}", fixture.name());
@@ -99,7 +99,7 @@ async fn the_outcome_of_a_lost_hold_is_another_than_that_of_a_good_one() {
 }
 
 #[tokio::test]
-async fn a_loss_is_a_warning_with_its_cause() {
+async fn lost_lease_logs_warning_with_reason() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), fixture.name());
@@ -121,7 +121,7 @@ async fn a_loss_is_a_warning_with_its_cause() {
 }
 
 #[tokio::test]
-async fn a_hold_that_goes_well_is_no_warning() {
+async fn successful_call_logs_no_warning() {
     Traces::of_process();
     each_backend(async |fixture| {
         let key = format!("traced quiet:{}", fixture.name());

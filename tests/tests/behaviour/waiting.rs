@@ -34,7 +34,7 @@ async fn hold(locks: &LockManager) -> LockGuard {
 }
 
 #[tokio::test]
-async fn retry_looks_again_by_itself_when_a_foreign_client_frees_the_lock_in_silence() {
+async fn waiter_polls_for_lock_deleted_by_foreign_client() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:job", "somebody-else", "NX", "PX", "60000"]);
@@ -45,7 +45,7 @@ async fn retry_looks_again_by_itself_when_a_foreign_client_frees_the_lock_in_sil
 }
 
 #[tokio::test]
-async fn retry_waits_at_most_wait_and_is_then_a_conflict() {
+async fn retry_conflicts_when_wait_ends() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "700ms", backoff = "50s..55s", manager = locks)]
     async fn impatient(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
         ran.add();
@@ -65,7 +65,7 @@ async fn retry_waits_at_most_wait_and_is_then_a_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_wait_retry_waits_as_long_as_the_manager_says() {
+async fn retry_uses_default_wait_of_manager() {
     #[distributed_lock(key = "job", on_conflict = "retry", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -80,7 +80,7 @@ async fn without_wait_retry_waits_as_long_as_the_manager_says() {
 }
 
 #[tokio::test]
-async fn all_waiters_get_the_lock_one_after_the_other() {
+async fn all_waiters_acquire_lock_one_at_a_time() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
     async fn alone(locks: LockManager, inside: Arc<AtomicBool>) -> Result<(), LockError> {
         assert!(!inside.swap(true, Ordering::SeqCst), "two bodies at once");
@@ -110,7 +110,7 @@ async fn all_waiters_get_the_lock_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_is_dropped_leaves_nothing_behind() {
+async fn cancelled_waiter_leaves_wait_queue() {
     each_backend(async |fixture| {
         let holder = hold(fixture.another_manager()).await;
         let waiter = waiting(fixture.manager()).await;
@@ -132,7 +132,7 @@ async fn a_waiter_that_is_dropped_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_waiter_for_one_key_does_not_hold_up_another_key() {
+async fn waiter_does_not_block_other_keys() {
     each_backend(async |fixture| {
         let _holder = hold(fixture.another_manager()).await;
         let waiter = waiting(fixture.manager()).await;
@@ -144,7 +144,7 @@ async fn a_waiter_for_one_key_does_not_hold_up_another_key() {
 }
 
 #[tokio::test]
-async fn no_release_is_missed_by_a_waiter_that_has_just_arrived() {
+async fn new_waiter_never_misses_release() {
     each_backend(async |fixture| {
         for round in 0..60 {
             let holder = hold(fixture.another_manager()).await;
@@ -162,7 +162,7 @@ async fn no_release_is_missed_by_a_waiter_that_has_just_arrived() {
 }
 
 #[tokio::test]
-async fn no_expiry_is_missed_by_a_waiter_that_has_just_arrived() {
+async fn new_waiter_never_misses_expiry() {
     each_backend(async |fixture| {
         for round in 0..10 {
             let before = Instant::now();
@@ -181,7 +181,7 @@ async fn no_expiry_is_missed_by_a_waiter_that_has_just_arrived() {
 }
 
 #[tokio::test]
-async fn a_waiter_for_a_key_of_odd_letters_is_woken_too() {
+async fn release_wakes_waiter_for_key_with_special_characters() {
     each_backend(async |fixture| {
         for key in ["a*b?[c]", "new\nline", "Größe {1} 100%", "\\"] {
             let holder = fixture.another_manager().lock(key).acquire().await.unwrap();

@@ -22,7 +22,7 @@ fn calls(server: &RedisServer, command: &str) -> usize {
 }
 
 #[tokio::test]
-async fn a_bad_key_in_a_batch_is_reported_to_its_holder_only() {
+async fn batched_renewal_loses_only_leases_with_bad_keys() {
     let (server, manager) = redis().await;
     let mut guards = Vec::new();
     for number in 0..LEASES {
@@ -64,7 +64,7 @@ async fn a_bad_key_in_a_batch_is_reported_to_its_holder_only() {
 }
 
 #[tokio::test]
-async fn claims_that_are_acquired_together_each_get_their_own_reply() {
+async fn batched_acquires_each_get_their_own_reply() {
     let (server, manager) = redis().await;
     let lock = |key: &str| manager.lock(key).ttl(LONG).wait(Duration::ZERO);
     let both = |keys: [&str; 2]| manager.lock_all(keys).ttl(LONG).wait(Duration::ZERO);
@@ -98,7 +98,7 @@ async fn claims_that_are_acquired_together_each_get_their_own_reply() {
 }
 
 #[tokio::test]
-async fn holders_that_are_released_together_each_get_their_own_reply() {
+async fn batched_releases_each_get_their_own_reply() {
     let (server, manager) = redis().await;
     let read = |number: usize| {
         manager
@@ -130,7 +130,7 @@ async fn holders_that_are_released_together_each_get_their_own_reply() {
 }
 
 #[tokio::test]
-async fn a_forbidden_key_fails_no_other_request_of_its_batch() {
+async fn forbidden_key_fails_only_its_own_request_in_batch() {
     let (server, manager) = redis().await;
     let read = |key: String| manager.lock(key).shared().ttl(LONG).acquire();
     let keys = (0..LEASES).map(|number| format!("{}:{number}", if number == 20 { "secret" } else { "job" }));
@@ -152,7 +152,7 @@ async fn a_forbidden_key_fails_no_other_request_of_its_batch() {
 }
 
 #[tokio::test]
-async fn a_cancelled_acquire_that_was_never_sent_causes_no_release() {
+async fn cancelled_unsent_acquire_sends_no_release() {
     /// How many acquires a connection has in flight. So many may be released in any case.
     const IN_FLIGHT: usize = 4_096;
     let fixture = Fixture::remote(Topology::Redis, ms(1)).await;

@@ -48,7 +48,7 @@ async fn given_up_anywhere<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
 }
 
 #[tokio::test]
-async fn a_run_given_up_anywhere_leaves_the_lock_free() {
+async fn run_cancelled_at_any_await_frees_lock() {
     each_backend(async |fixture| {
         let runs = AtomicUsize::new(0);
         given_up_anywhere(&fixture, || fixture.manager().lock("job").ttl(LONG).run(body(&runs))).await;
@@ -57,7 +57,7 @@ async fn a_run_given_up_anywhere_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn an_acquire_given_up_anywhere_leaves_the_lock_free() {
+async fn acquire_cancelled_at_any_await_frees_lock() {
     each_backend(async |fixture| {
         given_up_anywhere(&fixture, || async {
             drop(fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap());
@@ -68,7 +68,7 @@ async fn an_acquire_given_up_anywhere_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn a_release_given_up_anywhere_leaves_the_lock_free() {
+async fn release_cancelled_at_any_await_frees_lock() {
     each_backend(async |fixture| {
         for point in DropPoint::all().take(MANY) {
             let guard = fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap();
@@ -84,7 +84,7 @@ async fn a_release_given_up_anywhere_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn a_call_given_up_anywhere_over_a_slow_network_leaves_the_lock_free() {
+async fn cancelled_call_frees_lock_on_every_topology() {
     each_topology(ms(20), async |fixture| {
         let runs = AtomicUsize::new(0);
         let locks = fixture.builder().default_ttl(LONG).connect().await.unwrap();
@@ -109,7 +109,7 @@ async fn a_call_given_up_anywhere_over_a_slow_network_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn a_waiter_given_up_when_the_lock_comes_free_does_not_keep_it() {
+async fn waiter_cancelled_during_release_does_not_keep_lock() {
     each_backend(async |fixture| {
         for _ in 0..20 {
             let guard = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
@@ -127,7 +127,7 @@ async fn a_waiter_given_up_when_the_lock_comes_free_does_not_keep_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_aborted_at_any_time_leave_their_locks_free() {
+async fn tasks_aborted_at_any_time_free_their_locks() {
     each_backend(async |fixture| {
         let mut tasks = Vec::new();
         for number in 0..200_u64 {
@@ -282,22 +282,22 @@ async fn each_call_at_each_await(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn in_memory_a_dropped_call_leaves_nothing_behind() {
+async fn cancelled_calls_leave_nothing_behind_in_memory() {
     each_call_at_each_await(Fixture::memory().await).await;
 }
 
 #[tokio::test]
-async fn on_redis_a_dropped_call_leaves_nothing_behind() {
+async fn cancelled_calls_leave_nothing_behind_on_redis() {
     each_call_at_each_await(Fixture::remote(Topology::Redis, RTT).await).await;
 }
 
 #[tokio::test]
-async fn on_postgres_a_dropped_call_leaves_nothing_behind() {
+async fn cancelled_calls_leave_nothing_behind_on_postgres() {
     each_call_at_each_await(Fixture::remote(Topology::Postgres, RTT).await).await;
 }
 
 #[test]
-fn a_runtime_dropped_while_a_call_acquires_leaves_the_lock_free() {
+fn runtime_dropped_during_acquire_frees_lock() {
     let server = RedisServer::start();
     let proxy = lock_tests::Proxy::to(&server);
     let runtime = threaded_runtime();

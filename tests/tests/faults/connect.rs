@@ -47,7 +47,7 @@ fn with_password() -> RedisServer {
 }
 
 #[tokio::test]
-async fn a_server_that_is_no_redis_is_named() {
+async fn non_redis_server_error_names_address() {
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = web.local_addr().unwrap().to_string();
     // Ends with the test process; it holds nothing.
@@ -62,14 +62,14 @@ async fn a_server_that_is_no_redis_is_named() {
 }
 
 #[tokio::test]
-async fn a_host_that_cannot_be_resolved_is_named() {
+async fn unresolvable_host_error_names_host() {
     // A label has at most 63 bytes: resolvers refuse it without asking anybody.
     let host = format!("{}.test", "h".repeat(64));
     names(&refused(&format!("redis://user:{SECRET}@{host}:6379")).await, &host);
 }
 
 #[tokio::test]
-async fn a_host_that_is_no_host_is_named() {
+async fn invalid_ip_address_error_mentions_host() {
     names(
         &refused(&format!("redis://user:{SECRET}@127.0.0.256:6379")).await,
         "host",
@@ -77,14 +77,14 @@ async fn a_host_that_is_no_host_is_named() {
 }
 
 #[tokio::test]
-async fn a_database_that_the_server_does_not_have_is_named() {
+async fn missing_database_error_mentions_database() {
     let server = RedisServer::start();
     let error = refused(&server.url_with("", "/99")).await;
     names(&error, "database");
 }
 
 #[tokio::test]
-async fn a_password_that_the_server_does_not_ask_for_is_named_or_accepted() {
+async fn unneeded_password_is_accepted_or_explained() {
     let server = RedisServer::start();
     // Redis 6 and later take any password for a default user that has none; older ones refuse.
     let connected = LockManager::connect(&server.url_with(&format!(":{SECRET}@"), "")).await;
@@ -95,7 +95,7 @@ async fn a_password_that_the_server_does_not_ask_for_is_named_or_accepted() {
 }
 
 #[tokio::test]
-async fn the_user_of_the_url_is_used() {
+async fn url_user_is_used() {
     let server = RedisServer::start_with(|config| {
         config
             .set("user", format!("shop on >{SECRET} ~* &* +@all"))
@@ -109,7 +109,7 @@ async fn the_user_of_the_url_is_used() {
 }
 
 #[tokio::test]
-async fn the_database_of_the_url_is_used() {
+async fn url_database_is_used() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url_with("", "/3")).await.unwrap();
     let _guard = manager.lock("job").acquire().await.unwrap();
@@ -118,7 +118,7 @@ async fn the_database_of_the_url_is_used() {
 }
 
 #[tokio::test]
-async fn a_server_is_found_at_the_second_address_of_its_name_too() {
+async fn connect_tries_every_address_of_host() {
     // It listens on 127.0.0.1; localhost may be ::1 first.
     let server = RedisServer::start();
     let url = format!("redis://localhost:{}", server.port());
@@ -126,7 +126,7 @@ async fn a_server_is_found_at_the_second_address_of_its_name_too() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_is_used() {
+async fn unix_url_connects_only_through_socket() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.unix_url()).await.unwrap();
     let _guard = manager.lock("job").acquire().await.unwrap();
@@ -142,7 +142,7 @@ async fn a_unix_socket_is_used() {
 }
 
 #[tokio::test]
-async fn user_password_and_database_of_a_unix_url_are_used() {
+async fn unix_url_user_password_and_database_are_used() {
     let server = RedisServer::start_with(|config| {
         config
             .set("user", format!("shop on >{SECRET} ~* &* +@all"))
@@ -155,7 +155,7 @@ async fn user_password_and_database_of_a_unix_url_are_used() {
 }
 
 #[tokio::test]
-async fn a_manager_does_not_show_its_password() {
+async fn debug_output_hides_password() {
     let server = with_password();
     let url = server.url_with(&format!(":{SECRET}@"), "");
     let builder = format!("{:?}", LockManager::builder().url(&url));
@@ -166,7 +166,7 @@ async fn a_manager_does_not_show_its_password() {
 }
 
 #[tokio::test]
-async fn a_password_that_changed_since_is_an_error_that_does_not_show_it() {
+async fn changed_password_is_unavailable_and_stays_hidden() {
     let server = with_password();
     let url = server.url_with(&format!(":{SECRET}@"), "");
     let manager = LockManager::connect(&url).await.unwrap();
@@ -180,7 +180,7 @@ async fn a_password_that_changed_since_is_an_error_that_does_not_show_it() {
 }
 
 #[tokio::test]
-async fn a_user_who_may_not_write_gets_an_error_that_says_so() {
+async fn read_only_user_gets_unavailable() {
     let server = RedisServer::start_with(|config| {
         config.set("user", "default on nopass ~* &* +@read +@connection");
     });
@@ -193,7 +193,7 @@ async fn a_user_who_may_not_write_gets_an_error_that_says_so() {
 }
 
 #[test]
-fn a_builder_without_a_url_says_so() {
+fn builder_without_url_names_missing_call() {
     let error = runtime().block_on(LockManager::builder().connect()).unwrap_err();
     let wrong = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
     assert!(wrong, "{error:?}");
@@ -201,7 +201,7 @@ fn a_builder_without_a_url_says_so() {
 }
 
 #[tokio::test]
-async fn a_character_that_ends_a_password_too_early_is_named() {
+async fn unescaped_password_character_error_shows_encoding() {
     for (character, written) in [('#', "%23"), ('/', "%2F"), ('?', "%3F")] {
         for scheme in ["redis", "rediss", "redis+sentinel", "redis+cluster", "redlock"] {
             for start in [":", "user:", "user:1"] {
@@ -216,7 +216,7 @@ async fn a_character_that_ends_a_password_too_early_is_named() {
 }
 
 #[tokio::test]
-async fn valkey_means_redis_in_every_scheme() {
+async fn valkey_schemes_are_aliases_of_redis_schemes() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     let urls = servers.each_ref().map(|server| server.url().replace("redis", "valkey"));
     works(&LockManager::connect(&urls[0]).await.unwrap()).await;
@@ -257,7 +257,7 @@ pub(crate) fn sentinel(master: u16, password: &str) -> RedisServer {
 }
 
 #[tokio::test]
-async fn a_master_that_only_the_sentinels_can_reach_is_not_blamed_on_the_url() {
+async fn unreachable_master_error_points_to_sentinel_configuration() {
     let master = unused_port();
     let sentinel = sentinel(master, "");
     let error = refused(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port())).await;
@@ -267,7 +267,7 @@ async fn a_master_that_only_the_sentinels_can_reach_is_not_blamed_on_the_url() {
 }
 
 #[tokio::test]
-async fn a_sentinel_s_password_is_decoded_once_and_asked_for_by_its_name() {
+async fn sentinel_password_is_decoded_once_and_named_in_errors() {
     let master = RedisServer::start();
     let sentinel = sentinel(master.port(), "p%41+ss");
     let url = format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port());
@@ -281,7 +281,7 @@ async fn a_sentinel_s_password_is_decoded_once_and_asked_for_by_its_name() {
 }
 
 #[tokio::test]
-async fn a_sentinel_and_a_server_are_told_apart_where_one_is_taken_for_the_other() {
+async fn wrong_scheme_for_topology_is_explained() {
     let server = RedisServer::start();
     let sentinel = sentinel(server.port(), "");
     names(&refused(&sentinel.url()).await, "redis+sentinel://");
@@ -291,7 +291,7 @@ async fn a_sentinel_and_a_server_are_told_apart_where_one_is_taken_for_the_other
 }
 
 #[tokio::test]
-async fn a_server_that_has_reached_maxclients_is_named_as_a_cause() {
+async fn maxclients_error_names_setting() {
     let server = RedisServer::start();
     let _first = LockManager::connect(server.url()).await.unwrap();
     server.cli(&["CONFIG", "SET", "maxclients", "1"]);
@@ -303,7 +303,7 @@ async fn a_server_that_has_reached_maxclients_is_named_as_a_cause() {
 }
 
 #[tokio::test]
-async fn a_url_of_several_servers_where_none_is_running_is_unavailable() {
+async fn multi_server_url_without_running_server_is_unavailable() {
     for url in [
         "redis+sentinel://127.0.0.1:1,127.0.0.1:2/service",
         "redis+cluster://127.0.0.1:1,127.0.0.1:2",
@@ -316,7 +316,7 @@ async fn a_url_of_several_servers_where_none_is_running_is_unavailable() {
 }
 
 #[tokio::test]
-async fn an_unknown_scheme_is_answered_with_the_known_ones() {
+async fn unknown_scheme_error_lists_known_schemes() {
     let text = refused("memcached://127.0.0.1").await.to_string();
     for scheme in [
         "memory://",

@@ -39,14 +39,14 @@ async fn is_refused_until(url: &str, mend: impl FnOnce()) {
 }
 
 #[test]
-fn it_takes_neither_a_server_nor_a_runtime_to_make_one() {
+fn connect_lazy_needs_no_server_or_runtime() {
     LockManager::connect_lazy(format!("redis://127.0.0.1:{}", unused_port())).unwrap();
     let builder = LockManager::builder().url("redis+cluster://127.0.0.1:1,127.0.0.1:2");
     builder.connect_lazy().unwrap();
 }
 
 #[test]
-fn a_bad_url_or_option_is_an_error_at_once() {
+fn connect_lazy_rejects_invalid_url_or_option() {
     let error = LockManager::connect_lazy("redis://host:port").unwrap_err();
     assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
     let builder = LockManager::builder()
@@ -59,7 +59,7 @@ fn a_bad_url_or_option_is_an_error_at_once() {
 }
 
 #[tokio::test]
-async fn calls_work_as_soon_as_the_server_is_there() {
+async fn calls_succeed_once_server_starts() {
     let mut server = RedisServer::start();
     server.kill();
     let manager = LockManager::connect_lazy(server.url()).unwrap();
@@ -73,14 +73,14 @@ async fn calls_work_as_soon_as_the_server_is_there() {
 }
 
 #[tokio::test]
-async fn a_replica_is_refused_until_it_is_the_master() {
+async fn calls_fail_until_replica_is_promoted() {
     let server = RedisServer::start();
     read_only(&server);
     is_refused_until(&server.url(), || drop(server.cli(&["REPLICAOF", "NO", "ONE"]))).await;
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_refused_until_it_is_right() {
+async fn calls_fail_until_password_is_accepted() {
     let server = RedisServer::start();
     server.user("locker", "old", &["~*", "&*", "+@all"]);
     let url = server.url_with("locker:new@", "");
@@ -88,7 +88,7 @@ async fn a_wrong_password_is_refused_until_it_is_right() {
 }
 
 #[tokio::test]
-async fn a_server_is_asked_once_whether_it_may_be_used() {
+async fn server_is_checked_only_once_across_reconnects() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect_lazy(proxy.url()).unwrap();
@@ -102,7 +102,7 @@ async fn a_server_is_asked_once_whether_it_may_be_used() {
 }
 
 #[tokio::test]
-async fn what_redlock_lacks_is_unsupported_without_a_request() {
+async fn redlock_rejects_unsupported_options_without_connecting() {
     let group = RedlockGroup::behind_proxies(3);
     let locks = LockManager::connect_lazy(group.url()).unwrap();
     for error in [

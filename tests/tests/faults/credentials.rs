@@ -52,7 +52,7 @@ fn protect(server: &RedisServer, password: &str) {
 }
 
 #[tokio::test]
-async fn a_password_that_changed_on_the_server_costs_no_call() {
+async fn password_rotation_fails_no_call() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let manager = vault.builder(&server.url()).connect().await.unwrap();
@@ -65,7 +65,7 @@ async fn a_password_that_changed_on_the_server_costs_no_call() {
 }
 
 #[tokio::test]
-async fn a_call_waits_for_a_password_that_is_known_a_moment_later() {
+async fn call_retries_until_callback_returns_new_password() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let manager = vault.builder(&server.url()).connect().await.unwrap();
@@ -80,7 +80,7 @@ async fn a_call_waits_for_a_password_that_is_known_a_moment_later() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_notified_of_a_release_over_a_connection_with_the_credentials() {
+async fn subscription_connection_uses_credentials() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let [holder, waiter] = [(); 2].map(|()| vault.builder(&server.url()));
@@ -96,7 +96,7 @@ async fn a_waiter_is_notified_of_a_release_over_a_connection_with_the_credential
 }
 
 #[tokio::test]
-async fn each_of_several_servers_gets_the_credentials() {
+async fn every_redlock_server_receives_credentials() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     for server in &servers {
         protect(server, "first");
@@ -108,7 +108,7 @@ async fn each_of_several_servers_gets_the_credentials() {
 }
 
 #[tokio::test]
-async fn a_sentinel_that_wants_credentials_and_its_master_get_the_same() {
+async fn sentinel_and_master_receive_same_credentials() {
     let master = RedisServer::start();
     let sentinel = sentinel(master.port(), "");
     protect(&master, "first");
@@ -118,7 +118,7 @@ async fn a_sentinel_that_wants_credentials_and_its_master_get_the_same() {
 }
 
 #[tokio::test]
-async fn each_node_of_a_cluster_gets_the_credentials() {
+async fn every_cluster_node_receives_credentials() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         protect(node, "first");
@@ -138,7 +138,7 @@ async fn refused(builder: LockManagerBuilder) -> String {
 }
 
 #[tokio::test]
-async fn credentials_that_cannot_be_had_are_a_clear_error_in_time() {
+async fn failing_or_panicking_callback_returns_unavailable() {
     let server = RedisServer::start();
     let builder = || LockManager::builder().url(server.url());
     let failing = builder().credentials(|| async {
@@ -153,7 +153,7 @@ async fn credentials_that_cannot_be_had_are_a_clear_error_in_time() {
 }
 
 #[tokio::test]
-async fn credentials_that_stay_wrong_are_named_and_not_shown() {
+async fn wrong_credentials_error_hides_password() {
     let server = RedisServer::start();
     protect(&server, "first");
     let text = refused(Vault::new("correct-horse").builder(&server.url())).await;
@@ -162,7 +162,7 @@ async fn credentials_that_stay_wrong_are_named_and_not_shown() {
 }
 
 #[tokio::test]
-async fn credentials_beside_a_password_in_the_url_are_refused() {
+async fn credentials_with_url_password_are_rejected() {
     let builder = Vault::new("first").builder("redis://:second@127.0.0.1:1");
     let error = builder.connect().await.unwrap_err();
     let is_named = matches!(error, LockError::InvalidOption { option, .. } if option == "credentials");
@@ -170,7 +170,7 @@ async fn credentials_beside_a_password_in_the_url_are_refused() {
 }
 
 #[tokio::test]
-async fn a_server_that_has_only_a_password_takes_credentials_without_a_user() {
+async fn empty_user_works_with_requirepass() {
     let server = RedisServer::start_with(|config| {
         config.set("requirepass", "secret");
     });
@@ -180,7 +180,7 @@ async fn a_server_that_has_only_a_password_takes_credentials_without_a_user() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_connected_to_though_its_credentials_take_a_while() {
+async fn cluster_connects_despite_slow_callback() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         protect(node, "first");
@@ -195,7 +195,7 @@ async fn a_cluster_is_connected_to_though_its_credentials_take_a_while() {
 }
 
 #[tokio::test]
-async fn a_call_says_why_there_is_no_connection_where_connecting_takes_longer_than_its_time() {
+async fn call_with_outdated_password_names_credentials_in_error() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let manager = vault.builder(&server.url()).connect().await.unwrap();
@@ -208,7 +208,7 @@ async fn a_call_says_why_there_is_no_connection_where_connecting_takes_longer_th
 }
 
 #[tokio::test]
-async fn in_an_outage_the_callback_is_called_at_most_once_a_second() {
+async fn callback_runs_at_most_once_per_second_during_outage() {
     let (mut server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let began = std::time::Instant::now();

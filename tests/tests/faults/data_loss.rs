@@ -31,7 +31,7 @@ async fn fences_grow_across(mut fault: impl FnMut(&mut RedisServer)) {
 }
 
 #[tokio::test]
-async fn fences_grow_across_flushall() {
+async fn fencing_tokens_increase_after_flushall() {
     fences_grow_across(|server| {
         server.cli(&["FLUSHALL"]);
     })
@@ -39,7 +39,7 @@ async fn fences_grow_across_flushall() {
 }
 
 #[tokio::test]
-async fn fences_grow_across_script_flush() {
+async fn fencing_tokens_increase_after_script_flush() {
     fences_grow_across(|server| {
         server.cli(&["SCRIPT", "FLUSH"]);
     })
@@ -47,12 +47,12 @@ async fn fences_grow_across_script_flush() {
 }
 
 #[tokio::test]
-async fn fences_grow_across_a_restart_without_persistence() {
+async fn fencing_tokens_increase_after_restart_without_persistence() {
     fences_grow_across(RedisServer::restart).await;
 }
 
 #[tokio::test]
-async fn fences_grow_across_a_failover_to_an_empty_server() {
+async fn fencing_tokens_increase_after_failover_to_empty_server() {
     // The second server knows nothing of the first: a replica that nothing had reached.
     let (first, second) = (RedisServer::start(), RedisServer::start());
     let mut last = Fence::from(0);
@@ -67,7 +67,7 @@ async fn fences_grow_across_a_failover_to_an_empty_server() {
 }
 
 #[tokio::test]
-async fn fences_grow_faster_than_a_lost_counter_can_fall_back() {
+async fn fencing_tokens_increase_after_burst_and_flushall() {
     // Many holds in little time, then the counter is lost: the clock must not be behind them.
     let (server, manager) = redis().await;
     let mut last = Fence::from(0);
@@ -93,7 +93,7 @@ async fn is_lost_soon(guard: &LockGuard) -> LostReason {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_when_the_server_is_restarted_empty() {
+async fn lease_is_lost_when_server_restarts_empty() {
     let (mut server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.restart();
@@ -101,7 +101,7 @@ async fn a_lease_is_lost_when_the_server_is_restarted_empty() {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_after_flushall() {
+async fn lease_is_lost_after_flushall() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["FLUSHALL"]);
@@ -109,7 +109,7 @@ async fn a_lease_is_lost_after_flushall() {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_when_its_key_is_evicted() {
+async fn lease_is_lost_when_key_is_evicted() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
@@ -121,7 +121,7 @@ async fn a_lease_is_lost_when_its_key_is_evicted() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_gone_is_not_put_back() {
+async fn deleted_key_loses_lease_and_is_not_recreated() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["DEL", "lock:job"]);
@@ -132,7 +132,7 @@ async fn a_key_that_is_gone_is_not_put_back() {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_when_its_key_holds_another_token_which_stays() {
+async fn overwritten_key_loses_lease_and_stays_unchanged() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
@@ -144,7 +144,7 @@ async fn a_lease_is_lost_when_its_key_holds_another_token_which_stays() {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_when_its_key_is_of_another_type_which_stays() {
+async fn key_of_another_type_loses_lease_and_stays_unchanged() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["DEL", "lock:job"]);
@@ -157,7 +157,7 @@ async fn a_lease_is_lost_when_its_key_is_of_another_type_which_stays() {
 }
 
 #[tokio::test]
-async fn a_lease_outlives_script_flush() {
+async fn renewal_and_release_survive_script_flush() {
     let (server, manager) = redis().await;
     let guard = watched(&manager).await;
     server.cli(&["SCRIPT", "FLUSH"]);
@@ -168,7 +168,7 @@ async fn a_lease_outlives_script_flush() {
 }
 
 #[tokio::test]
-async fn an_acquire_after_script_flush_works() {
+async fn acquire_survives_script_flush() {
     let (server, manager) = redis().await;
     manager.lock("job").acquire().await.unwrap().release().await.unwrap();
     server.cli(&["SCRIPT", "FLUSH"]);
@@ -176,7 +176,7 @@ async fn an_acquire_after_script_flush_works() {
 }
 
 #[tokio::test]
-async fn the_holder_after_a_flush_has_a_newer_fence_than_the_one_before() {
+async fn fencing_token_increases_after_flushall_under_held_lock() {
     let (server, manager) = redis().await;
     let lost = manager.lock("job").acquire().await.unwrap();
     server.cli(&["FLUSHALL"]);
@@ -186,7 +186,7 @@ async fn the_holder_after_a_flush_has_a_newer_fence_than_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_resource_that_checks_fences_stops_a_holder_that_does_not_know_of_its_loss() {
+async fn fencing_token_rejects_write_of_stale_holder() {
     let (server, manager) = redis().await;
     let mut resource = Fence::from(0);
     let mut write = |fence: Fence| {

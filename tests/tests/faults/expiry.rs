@@ -62,7 +62,7 @@ async fn undo(drops: &AtomicUsize, reason: &LostReason) -> Result<End, LockError
 }
 
 #[tokio::test]
-async fn a_body_is_aborted_while_the_server_hangs() {
+async fn annotated_body_is_cancelled_while_server_hangs() {
     let (server, manager) = redis().await;
     let drops = AtomicUsize::new(0);
     let call = aborted(&manager, &server, &drops);
@@ -72,7 +72,7 @@ async fn a_body_is_aborted_while_the_server_hangs() {
 }
 
 #[tokio::test]
-async fn a_compensation_runs_while_the_server_hangs() {
+async fn compensation_runs_while_server_hangs() {
     let (server, manager) = redis().await;
     let drops = AtomicUsize::new(0);
     let call = compensated(&manager, &server, &drops);
@@ -81,7 +81,7 @@ async fn a_compensation_runs_while_the_server_hangs() {
 }
 
 #[tokio::test]
-async fn a_body_that_continues_knows_of_its_loss_while_the_server_hangs() {
+async fn continuing_body_observes_loss_while_server_hangs() {
     let (server, manager) = redis().await;
     let call = continued(&manager, &server);
     let (end, held) = within(TTL * 2 + SOON, "the call", call).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_body_that_continues_knows_of_its_loss_while_the_server_hangs() {
 }
 
 #[tokio::test]
-async fn a_body_that_was_lost_is_not_polled_again() {
+async fn busy_body_is_not_polled_after_ttl_while_server_hangs() {
     let (server, manager) = redis().await;
     let last_poll = Mutex::new(Instant::now());
     let acquired = Mutex::new(Instant::now());
@@ -113,7 +113,7 @@ async fn a_body_that_was_lost_is_not_polled_again() {
 }
 
 #[tokio::test]
-async fn a_holder_that_does_not_renew_loses_its_permit_and_no_other() {
+async fn unrenewed_holder_loses_only_its_own_permit() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let renewed = one.lock("job").permits(2).ttl(ms(3_000)).acquire().await.unwrap();
@@ -170,17 +170,17 @@ impl Drop for NotesItsDrop<'_> {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_on_time_when_the_server_hangs() {
+async fn lease_expires_on_time_when_server_hangs() {
     is_lost_on_time(|server| server.pause()).await;
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_on_time_when_the_server_is_killed() {
+async fn lease_expires_on_time_when_server_is_killed() {
     is_lost_on_time(RedisServer::kill).await;
 }
 
 #[tokio::test]
-async fn a_body_is_dropped_on_time_when_the_server_hangs() {
+async fn body_is_dropped_on_time_when_server_hangs() {
     let (server, manager) = redis().await;
     let (acquired, dropped) = (Mutex::new(None), Mutex::new(None));
     let run = manager.lock("job").ttl(SLOW_TTL).run(async {
@@ -200,7 +200,7 @@ async fn a_body_is_dropped_on_time_when_the_server_hangs() {
 }
 
 #[tokio::test]
-async fn a_release_after_the_loss_leaves_the_next_holder_alone() {
+async fn release_after_expiry_does_not_affect_next_holder() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(Duration::from_secs(2)).acquire().await.unwrap();
     server.pause();
@@ -219,7 +219,7 @@ async fn a_release_after_the_loss_leaves_the_next_holder_alone() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_never_renewed_sends_nothing_while_it_is_held() {
+async fn unrenewed_lease_sends_no_requests() {
     let server = RedisServer::start();
     let proxy = lock_tests::Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();

@@ -65,18 +65,18 @@ async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
 }
 
 #[tokio::test]
-async fn after_five_seconds_of_refused_connections_calls_fail_without_a_request() {
+async fn calls_fail_fast_after_five_seconds_of_refused_connections() {
     use Topology::{Cluster, Postgres, Redis, Redlock};
     join_all([Redis, Cluster, Redlock, Postgres].map(|at| outage(at, refuse))).await;
 }
 
 #[tokio::test]
-async fn after_five_seconds_without_a_reply_calls_fail_without_a_request() {
+async fn calls_fail_fast_after_five_seconds_without_replies() {
     join_all([Topology::Redis, Topology::Postgres].map(|at| outage(at, freeze))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_callers_cause_no_more_probes_than_one_and_all_get_their_locks_after_the_outage() {
+async fn thousand_callers_share_probes_and_recover_after_outage() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(40)).await;
         let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
@@ -98,7 +98,7 @@ async fn a_thousand_callers_cause_no_more_probes_than_one_and_all_get_their_lock
 }
 
 #[tokio::test]
-async fn a_probe_ends_the_failures_only_when_the_server_accepts_writes_again() {
+async fn calls_fail_fast_until_server_accepts_writes() {
     let (server, locks) = redis().await;
     read_only(&server);
     until_open(&locks, "cache").await;
@@ -114,7 +114,7 @@ async fn a_probe_ends_the_failures_only_when_the_server_accepts_writes_again() {
 }
 
 #[tokio::test]
-async fn probes_stop_when_calls_stop_and_the_next_call_is_sent() {
+async fn idle_manager_stops_probing_and_sends_next_call() {
     let (_server, proxy, locks) = behind_proxy().await;
     refuse(&proxy, true);
     until_open(&locks, "cache").await;
@@ -132,7 +132,7 @@ async fn probes_stop_when_calls_stop_and_the_next_call_is_sent() {
 }
 
 #[tokio::test]
-async fn one_dead_node_does_not_fail_the_calls_for_the_other_nodes() {
+async fn dead_cluster_node_does_not_fail_calls_to_other_nodes() {
     let cluster = ClusterGroup::behind_proxies();
     let locks = LockManager::connect(&cluster.url()).await.unwrap();
     let [dead, alive] = [0, 1].map(|node| cluster.key_on(node, "lock:").replace("lock:", ""));

@@ -72,7 +72,7 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_are_never_inside_while_connections_are_cut() {
+async fn exclusion_holds_while_connections_are_cut() {
     let proxy = two_are_never_inside(|proxy, round| {
         if round % 5 == 0 {
             proxy.cut();
@@ -83,18 +83,18 @@ async fn two_are_never_inside_while_connections_are_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_are_never_inside_while_replies_are_lost() {
+async fn exclusion_holds_while_replies_are_lost() {
     let proxy = two_are_never_inside(|proxy, _| proxy.lose_reply_to("lock:job")).await;
     assert!(proxy.lost_replies() > 10, "{} lost replies", proxy.lost_replies());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_are_never_inside_while_everything_is_held_back_now_and_then() {
+async fn exclusion_holds_while_network_stalls_briefly() {
     two_are_never_inside(|proxy, round| if round % 20 < 10 { proxy.freeze() } else { proxy.thaw() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_are_never_inside_while_everything_is_held_back_for_longer_than_calls_wait() {
+async fn exclusion_holds_while_network_stalls_longer_than_wait() {
     // Calls are cancelled meanwhile; what they sent arrives later, from several connections
     // concurrently.
     two_are_never_inside(|proxy, round| match round {

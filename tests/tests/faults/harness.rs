@@ -20,7 +20,7 @@ fn client(proxy: &Proxy) -> redis::Connection {
 }
 
 #[test]
-fn a_restarted_server_is_empty_and_has_its_old_port() {
+fn restarted_server_is_empty_and_keeps_port() {
     let mut server = RedisServer::start();
     let port = server.port();
     server.cli(&["SET", "a", "b"]);
@@ -30,13 +30,13 @@ fn a_restarted_server_is_empty_and_has_its_old_port() {
 }
 
 #[test]
-fn a_server_listens_on_the_loopback_address_only() {
+fn server_listens_only_on_loopback() {
     let server = RedisServer::start();
     assert_eq!(server.cli(&["CONFIG", "GET", "bind"]), "bind\n127.0.0.1");
 }
 
 #[test]
-fn a_dropped_server_is_gone_with_its_folder() {
+fn dropped_server_stops_and_removes_its_folder() {
     let server = RedisServer::start();
     let (url, socket) = (server.url(), server.socket());
     drop(server);
@@ -45,7 +45,7 @@ fn a_dropped_server_is_gone_with_its_folder() {
 }
 
 #[test]
-fn a_child_process_dies_with_the_process_that_started_it() {
+fn child_process_dies_with_parent() {
     // A shell stands for the test process: what it starts the way we do goes when it is killed.
     let Some(setpriv) = process::find_program("setpriv") else {
         println!("skipped: setpriv (util-linux) is not installed");
@@ -66,7 +66,7 @@ fn a_child_process_dies_with_the_process_that_started_it() {
 }
 
 #[test]
-fn the_proxy_loses_the_reply_and_not_the_request() {
+fn proxy_drops_reply_but_delivers_request() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let mut client = client(&proxy);
@@ -79,7 +79,7 @@ fn the_proxy_loses_the_reply_and_not_the_request() {
 }
 
 #[test]
-fn the_frozen_proxy_holds_back_and_loses_nothing() {
+fn frozen_proxy_delivers_request_after_thaw() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let mut client = client(&proxy);
@@ -100,7 +100,7 @@ fn distant_sockets(rtt: Duration) -> (TcpStream, Proxy, TcpStream) {
 }
 
 #[test]
-fn distance_delays_each_direction_without_limiting_throughput_or_losing_the_last_bytes() {
+fn proxy_latency_delays_both_directions_without_limiting_throughput() {
     let rtt = Duration::from_secs(2);
     // At least 256 reads: with a delay after each of them, they would take minutes.
     let sent: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(67_000);
@@ -124,7 +124,7 @@ fn distance_delays_each_direction_without_limiting_throughput_or_losing_the_last
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_arrive_at_their_rate_although_earlier_ones_have_not_ended() {
+async fn at_rate_starts_calls_while_earlier_ones_run() {
     let (start, server) = (tokio::time::Instant::now(), tokio::sync::Mutex::new(()));
     let calls = at_rate(100, 4, async |_| {
         let arrived = start.elapsed().as_millis();
@@ -141,7 +141,7 @@ async fn calls_arrive_at_their_rate_although_earlier_ones_have_not_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
+async fn drop_at_each_await_covers_start_and_end_of_awaits() {
     let (reached, start) = (Cell::new(0), Cell::new(tokio::time::Instant::now()));
     let call = async || {
         start.set(tokio::time::Instant::now());
@@ -158,7 +158,7 @@ async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_burst_a_call_is_dropped_at_its_own_wake_up() {
+async fn drop_at_ignores_wakeups_of_other_calls() {
     let calls = at_rate(100, 10, |_| drop_at(DropPoint::Woken(1), tokio::time::sleep(TIMEOUT))).await;
     for call in calls {
         assert_eq!((call.output, call.latency), (None, TIMEOUT));
@@ -166,7 +166,7 @@ async fn in_a_burst_a_call_is_dropped_at_its_own_wake_up() {
 }
 
 #[test]
-fn replies_in_flight_arrive_although_the_next_one_is_lost() {
+fn proxy_delivers_earlier_replies_before_dropping_one() {
     let (mut client, proxy, mut server) = distant_sockets(Duration::ZERO);
     proxy.delay(Duration::from_secs(2));
     proxy.set_rtt(Duration::from_secs(1));

@@ -36,17 +36,17 @@ async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, Loc
 }
 
 #[tokio::test]
-async fn an_acquire_that_arrives_after_the_release_leaves_no_lock_behind() {
+async fn acquire_arriving_after_release_leaves_no_lock() {
     the_first_attempt_arrives_after(async |_, guard| guard.release().await.unwrap()).await;
 }
 
 #[tokio::test]
-async fn an_acquire_that_arrives_after_the_drop_of_the_guard_leaves_no_lock_behind() {
+async fn acquire_arriving_after_guard_drop_leaves_no_lock() {
     the_first_attempt_arrives_after(async |_, guard| drop(guard)).await;
 }
 
 #[tokio::test]
-async fn an_acquire_that_arrives_after_the_loss_of_its_hold_leaves_no_lock_behind() {
+async fn acquire_arriving_after_lost_lease_leaves_no_lock() {
     the_first_attempt_arrives_after(async |server, guard| {
         server.cli(&["DEL", "lock:job"]);
         within(TIMEOUT, "the loss", guard.lease().lost()).await;
@@ -56,7 +56,7 @@ async fn an_acquire_that_arrives_after_the_loss_of_its_hold_leaves_no_lock_behin
 }
 
 #[tokio::test]
-async fn an_acquire_that_arrives_when_its_caller_has_given_up_leaves_no_lock_behind() {
+async fn acquire_arriving_after_cancellation_leaves_no_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     let (connections, before) = (proxy.connections(), server.last_fence_id());
     proxy.hold_back();
@@ -82,7 +82,7 @@ async fn an_acquire_that_arrives_when_its_caller_has_given_up_leaves_no_lock_beh
 }
 
 #[tokio::test]
-async fn late_renewal_does_not_shorten_a_later_one() {
+async fn late_renewal_does_not_shorten_newer_renewal() {
     let test = async |topology| {
         let fixture = Fixture::remote(topology, ms(40)).await;
         let request = fixture.manager().lock("job").ttl(LONG).never_renew();
@@ -132,7 +132,7 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
 }
 
 #[tokio::test]
-async fn an_acquire_that_a_shutdown_overtakes_leaves_no_lock_behind() {
+async fn shutdown_during_acquire_returns_shut_down_and_leaves_no_lock() {
     let (server, acquired) = a_shutdown_overtakes_an_acquire().await;
     let error = acquired.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
@@ -144,7 +144,7 @@ async fn an_acquire_that_a_shutdown_overtakes_leaves_no_lock_behind() {
 }
 
 #[tokio::test]
-async fn a_request_that_arrives_while_its_manager_shuts_down_leaves_no_lock_behind() {
+async fn acquire_arriving_during_shutdown_leaves_no_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();
     let guard = within(TIMEOUT, "the second attempt", manager.lock("job").ttl(LONG).acquire())
@@ -170,7 +170,7 @@ async fn a_request_that_arrives_while_its_manager_shuts_down_leaves_no_lock_behi
 }
 
 #[tokio::test]
-async fn a_forced_release_that_is_sent_again_does_not_take_the_lock_from_the_next_holder() {
+async fn resent_force_release_does_not_affect_next_holder() {
     let (server, proxy, operator) = behind_proxy().await;
     let direct = LockManager::connect(server.url()).await.unwrap();
     let first = direct.lock("job").ttl(LONG).acquire().await.unwrap();

@@ -23,7 +23,7 @@ async fn far_away() -> (RedisServer, Proxy, LockManager) {
 }
 
 #[tokio::test]
-async fn a_release_is_one_round_trip() {
+async fn acquire_and_release_take_one_round_trip_each() {
     let (_server, proxy, manager) = far_away().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     assert_eq!(proxy.requests_with("lock:job"), 1);
@@ -32,7 +32,7 @@ async fn a_release_is_one_round_trip() {
 }
 
 #[tokio::test]
-async fn an_uncontended_call_sends_nothing_but_an_acquire_and_a_release() {
+async fn uncontended_run_sends_only_two_requests() {
     let (server, proxy, manager) = far_away().await;
     let before = proxy.requests_with("");
     manager.lock("job").ttl(LONG).run(async {}).await.unwrap();
@@ -41,7 +41,7 @@ async fn an_uncontended_call_sends_nothing_but_an_acquire_and_a_release() {
 }
 
 #[tokio::test]
-async fn the_standby_leads_within_three_round_trips_of_a_resignation() {
+async fn standby_leads_within_three_round_trips_of_resign() {
     for topology in [Topology::Redis, Topology::Postgres] {
         // A long round trip, so that the machine's load does not matter.
         let rtt = ms(300);
@@ -63,7 +63,7 @@ async fn the_standby_leads_within_three_round_trips_of_a_resignation() {
 }
 
 #[tokio::test]
-async fn extend_resets_ttl_here_and_on_the_server() {
+async fn extend_resets_ttl_locally_and_on_server() {
     let test = async |fixture: Fixture| {
         let request = fixture.manager().lock("job").ttl(TTL).never_renew();
         let guard = request.acquire().await.unwrap();
@@ -90,7 +90,7 @@ async fn extend_resets_ttl_here_and_on_the_server() {
 }
 
 #[tokio::test]
-async fn the_time_that_an_answer_takes_is_not_added_to_the_lease() {
+async fn reply_delay_does_not_extend_lease() {
     const DELAY: Duration = ms(300);
     let fixture = Fixture::redis().await;
     let proxy = Proxy::to(fixture.server().unwrap());

@@ -16,7 +16,7 @@ use crate::support::{behind_proxy, redis};
 const DECADES: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_comes_back_after_each_outage() {
+async fn leader_resumes_after_each_outage() {
     let mut server = RedisServer::start();
     server.kill();
     let locks = LockManager::builder().url(server.url()).connect_lazy().unwrap();
@@ -41,7 +41,7 @@ async fn a_leader_comes_back_after_each_outage() {
 }
 
 #[tokio::test]
-async fn a_standby_keeps_campaigning_while_logins_are_refused() {
+async fn standby_keeps_campaigning_while_logins_are_refused() {
     let (server, traces) = (RedisServer::start(), lock_tests::traces::Traces::of_process());
     server.user("app", "secret", &["+@all", "~*", "&*"]);
     server.cli(&["ACL", "SETUSER", "app", "off"]);
@@ -54,7 +54,7 @@ async fn a_standby_keeps_campaigning_while_logins_are_refused() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_steps_down_before_the_next_one_leads() {
+async fn partitioned_leader_steps_down_before_next_one_leads() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::ZERO).await;
         let port = fixture.proxies()[0].port();
@@ -85,7 +85,7 @@ async fn a_leader_that_is_cut_off_steps_down_before_the_next_one_leads() {
 }
 
 #[tokio::test]
-async fn a_success_is_recorded_after_an_outage_and_its_run_is_not_repeated() {
+async fn tick_success_is_recorded_after_outage_without_rerun() {
     let (server, proxy, locks) = behind_proxy().await;
     let mut runs = 0;
     let job = locks.lock("sweep").every(Duration::from_secs(1_000_000_000), |_| {
@@ -109,7 +109,7 @@ async fn a_success_is_recorded_after_an_outage_and_its_run_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn no_tick_runs_before_a_recorded_one_and_a_warning_says_why() {
+async fn success_recorded_in_future_blocks_ticks_and_warns() {
     let ((server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
     let (began, mut runs) = unbounded_channel();
     let job = |period| {
@@ -134,7 +134,7 @@ async fn no_tick_runs_before_a_recorded_one_and_a_warning_says_why() {
 }
 
 #[tokio::test]
-async fn the_warnings_of_an_outage_do_not_grow_with_the_schedules_and_leases() {
+async fn outage_warnings_do_not_grow_with_schedules_and_leases() {
     let ((mut server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
     let mut guards = Vec::new();
     for number in 0..200 {
@@ -153,7 +153,7 @@ async fn the_warnings_of_an_outage_do_not_grow_with_the_schedules_and_leases() {
 }
 
 #[tokio::test]
-async fn a_shutdown_does_not_waste_an_attempt_that_is_being_counted() {
+async fn shutdown_runs_attempt_that_is_already_being_counted() {
     let (_server, proxy, locks) = behind_proxy().await;
     // The first two requests for this record read it, before and under the lock.
     proxy.freeze_after_the(3, ":attempt:");
@@ -174,7 +174,7 @@ async fn a_shutdown_does_not_waste_an_attempt_that_is_being_counted() {
 }
 
 #[tokio::test]
-async fn a_run_is_retried_after_an_error_a_panic_and_a_lost_lease() {
+async fn tick_is_retried_after_error_panic_and_lost_lease() {
     each_backend(async |fixture| {
         let (locks, runs, gate) = (fixture.manager().clone(), Count::default(), Gate::default());
         let job = locks.lock("sweep").renew_every(ms(50)).every(DECADES, async |_| {
@@ -205,7 +205,7 @@ async fn a_run_is_retried_after_an_error_a_panic_and_a_lost_lease() {
 }
 
 #[tokio::test]
-async fn attempts_that_end_in_a_crash_back_off_and_are_limited_across_replicas() {
+async fn crashed_attempts_back_off_and_are_limited_across_replicas() {
     each_backend(async |fixture| {
         // The replica ends in the middle of its run, and tells the server nothing about it.
         let crashes = async |locks: &LockManager| {

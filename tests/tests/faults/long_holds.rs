@@ -35,12 +35,12 @@ fn a_lease_is_kept_while_all_workers_are_blocked(runtime: &Runtime, workers: usi
 }
 
 #[test]
-fn a_lease_is_kept_while_all_workers_of_the_runtime_are_blocked() {
+fn lease_survives_all_workers_blocked_beyond_ttl() {
     a_lease_is_kept_while_all_workers_are_blocked(&threaded_runtime(), 2);
 }
 
 #[tokio::test]
-async fn a_body_that_runs_for_longer_than_its_ttl_holds_the_lock_all_the_time() {
+async fn body_longer_than_ttl_excludes_other_callers() {
     const TTL: Duration = ms(3000);
     #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
     async fn long(locks: &LockManager) -> Result<Instant, LockError> {
@@ -72,7 +72,7 @@ async fn a_body_that_runs_for_longer_than_its_ttl_holds_the_lock_all_the_time() 
 }
 
 #[tokio::test]
-async fn a_lease_survives_an_executor_that_is_blocked_for_longer_than_the_ttl() {
+async fn lease_survives_body_that_blocks_thread_beyond_ttl() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
     async fn blocks(locks: &LockManager) -> Result<bool, LockError> {
         // Blocks the only thread of this runtime.
@@ -83,7 +83,7 @@ async fn a_lease_survives_an_executor_that_is_blocked_for_longer_than_the_ttl() 
 }
 
 #[tokio::test]
-async fn many_leases_are_renewed_side_by_side() {
+async fn hundred_leases_stay_held_beyond_ttl() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let hold = |number: u32| {
@@ -109,7 +109,7 @@ async fn many_leases_are_renewed_side_by_side() {
 }
 
 #[tokio::test]
-async fn all_locks_are_renewed() {
+async fn every_key_of_lease_stays_held_beyond_ttl() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let guard = one.lock_all(["a", "b"]).ttl(ms(3_000)).acquire().await.unwrap();

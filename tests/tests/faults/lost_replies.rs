@@ -34,14 +34,14 @@ async fn the_reply_to_an_acquire_is_lost(policy: Policy) {
 }
 
 #[tokio::test]
-async fn a_lost_reply_to_an_acquire_is_cleared_up_under_fail() {
+async fn lost_acquire_reply_leaves_no_lock_under_any_policy() {
     for policy in Policy::ALL {
         the_reply_to_an_acquire_is_lost(policy).await;
     }
 }
 
 #[tokio::test]
-async fn a_lost_reply_from_a_server_that_forgot_its_scripts_is_cleared_up() {
+async fn lost_acquire_reply_after_script_flush_leaves_no_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     server.cli(&["SCRIPT", "FLUSH"]);
     proxy.lose_reply_to("lock:job");
@@ -53,7 +53,7 @@ async fn a_lost_reply_from_a_server_that_forgot_its_scripts_is_cleared_up() {
 }
 
 #[tokio::test]
-async fn a_guard_after_a_lost_reply_is_really_held() {
+async fn guard_returned_after_lost_reply_holds_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.lose_reply_to("lock:job");
     match within(ANSWER, "acquire", manager.lock("job").ttl(LONG).try_acquire()).await {
@@ -70,7 +70,7 @@ async fn a_guard_after_a_lost_reply_is_really_held() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_to_an_acquire_does_not_let_two_in() {
+async fn lost_acquire_reply_preserves_exclusion() {
     let (server, proxy, manager) = behind_proxy().await;
     let direct = LockManager::connect(&server.url()).await.unwrap();
     proxy.lose_reply_to("lock:job");
@@ -92,7 +92,7 @@ async fn a_lost_reply_to_an_acquire_does_not_let_two_in() {
 }
 
 #[tokio::test]
-async fn an_acquire_whose_replies_never_come_is_given_up_in_time_and_undone() {
+async fn acquire_without_any_reply_times_out_and_is_undone() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.swallow_replies(true);
     let acquire = manager.lock("job").ttl(LONG).try_acquire();
@@ -104,7 +104,7 @@ async fn an_acquire_whose_replies_never_come_is_given_up_in_time_and_undone() {
 }
 
 #[tokio::test]
-async fn an_acquire_given_up_on_a_hung_server_is_undone_when_it_wakes() {
+async fn acquire_on_hung_server_is_undone_after_resume() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
     manager.lock("warm-up").run(async {}).await.unwrap();
@@ -123,7 +123,7 @@ async fn an_acquire_given_up_on_a_hung_server_is_undone_when_it_wakes() {
 }
 
 #[tokio::test]
-async fn a_reply_that_comes_after_the_ttl_is_no_lease() {
+async fn reply_arriving_after_ttl_grants_no_lease() {
     let (_server, proxy, manager) = behind_proxy().await;
     let ttl = ms(200);
     proxy.delay(ms(400));
@@ -134,7 +134,7 @@ async fn a_reply_that_comes_after_the_ttl_is_no_lease() {
 }
 
 #[tokio::test]
-async fn a_renewal_after_one_whose_reply_was_lost_moves_the_deadline() {
+async fn renewal_continues_after_lost_reply() {
     let (_server, proxy, manager) = behind_proxy().await;
     let request = manager.lock("job").ttl(Duration::from_secs(15)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
@@ -148,7 +148,7 @@ async fn a_renewal_after_one_whose_reply_was_lost_moves_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_renewal_whose_reply_was_lost_does_not_move_the_deadline() {
+async fn unconfirmed_renewal_does_not_extend_deadline() {
     let (server, proxy, manager) = behind_proxy().await;
     let ttl = Duration::from_secs(30);
     let request = manager.lock("job").ttl(ttl).renew_every(ms(200));
@@ -173,7 +173,7 @@ async fn a_renewal_whose_reply_was_lost_does_not_move_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_to_a_release_leaves_the_lock_free() {
+async fn lost_release_reply_leaves_lock_free() {
     let (server, proxy, manager) = behind_proxy().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.lose_reply_to("lock:job");
@@ -187,7 +187,7 @@ async fn a_lost_reply_to_a_release_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_to_a_release_does_not_replace_the_result_of_the_body() {
+async fn lost_release_reply_keeps_body_result() {
     let (_server, proxy, manager) = behind_proxy().await;
     let run = manager.lock("job").run(async {
         proxy.lose_reply_to("lock:job");
@@ -198,7 +198,7 @@ async fn a_lost_reply_to_a_release_does_not_replace_the_result_of_the_body() {
 }
 
 #[tokio::test]
-async fn a_release_that_is_sent_again_does_not_take_the_lock_from_the_next_holder() {
+async fn resent_release_does_not_affect_next_holder() {
     let (server, proxy, manager) = behind_proxy().await;
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -220,7 +220,7 @@ async fn a_release_that_is_sent_again_does_not_take_the_lock_from_the_next_holde
 }
 
 #[tokio::test]
-async fn a_release_while_nothing_passes_is_made_up_for_when_it_passes_again() {
+async fn release_is_retried_after_network_recovers() {
     let (server, proxy, manager) = behind_proxy().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.refuse(true);
@@ -233,7 +233,7 @@ async fn a_release_while_nothing_passes_is_made_up_for_when_it_passes_again() {
 }
 
 #[tokio::test]
-async fn an_acquire_dropped_while_its_request_is_on_its_way_is_undone() {
+async fn acquire_cancelled_in_flight_is_undone() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.freeze();
     let acquire = manager.lock("job").ttl(LONG).acquire();

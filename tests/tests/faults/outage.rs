@@ -26,7 +26,7 @@ fn about(leases: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_is_logged_in_a_few_lines_however_many_leases_it_concerns() {
+async fn outage_logs_few_warnings_for_many_leases() {
     const LEASES: usize = 300;
     Traces::of_process();
     let mut server = RedisServer::start_with(|config| {
@@ -63,7 +63,7 @@ async fn an_outage_is_logged_in_a_few_lines_however_many_leases_it_concerns() {
 }
 
 #[tokio::test]
-async fn a_call_that_skips_waits_for_a_server_that_restarts() {
+async fn skip_policy_waits_for_server_restart() {
     let (mut server, manager) = redis().await;
     server.kill();
     let runs = Arc::new(AtomicUsize::new(0));
@@ -79,7 +79,7 @@ async fn a_call_that_skips_waits_for_a_server_that_restarts() {
 }
 
 #[tokio::test]
-async fn a_call_that_waits_forever_waits_for_a_server_that_is_away_and_logs_it() {
+async fn wait_forever_survives_outage_and_logs_it() {
     Traces::of_process();
     let (mut server, manager) = redis().await;
     server.kill();

@@ -50,7 +50,7 @@ async fn all_waiters_give_up_soon_after_outage_begins() {
 }
 
 #[tokio::test]
-async fn waiter_behind_a_standby_gives_up_and_the_standby_does_not() {
+async fn outage_timeout_ends_waiter_but_not_standby() {
     let fixture = Fixture::remote(Topology::Redis, RTT).await;
     let held = fixture.manager().lock("a").ttl(LONG).acquire().await.unwrap();
     let locks = impatient(&fixture, ms(200)).await;

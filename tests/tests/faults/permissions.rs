@@ -59,7 +59,7 @@ fn documented() -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_documented_user_has_the_permissions_that_are_needed_and_no_others() {
+async fn documented_acl_equals_minimal_permissions() {
     let server = RedisServer::start();
     server.cli(&["ACL", "SETUSER", "locker", "reset"]);
     let words = documented();
@@ -80,7 +80,7 @@ async fn the_documented_user_has_the_permissions_that_are_needed_and_no_others()
 }
 
 #[tokio::test]
-async fn a_user_who_may_look_for_keys_but_not_read_the_time_gets_locks() {
+async fn user_with_exists_but_without_time_acquires_locks() {
     let server = RedisServer::start();
     let commands = [&COMMANDS[..], &["EXISTS"]].concat();
     let manager = user(&server, &commands, &[KEYS, CHANNELS]).await;
@@ -91,7 +91,7 @@ async fn a_user_who_may_look_for_keys_but_not_read_the_time_gets_locks() {
 }
 
 #[tokio::test]
-async fn a_user_for_one_prefix_may_do_everything_in_that_namespace() {
+async fn user_limited_to_namespace_can_acquire_and_wait() {
     let server = RedisServer::start();
     let commands = [&COMMANDS[..], &WAKE_UPS[..], &LINE[..]].concat();
     let allowed = commands.iter().map(|command| format!("+{command}"));
@@ -128,7 +128,7 @@ async fn a_user_for_one_prefix_may_do_everything_in_that_namespace() {
 }
 
 #[tokio::test]
-async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
+async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
     let server = RedisServer::start();
     let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
     let (_, row) = guide
@@ -179,7 +179,7 @@ fn nothing_was_denied(server: &RedisServer) {
 }
 
 #[tokio::test]
-async fn the_error_about_a_missing_permission_names_all_that_are_needed() {
+async fn permission_error_lists_all_required_commands() {
     let (server, manager) = redis().await;
     server.cli(&["ACL", "SETUSER", "default", "-@all"]);
     let error = within(ANSWER, "acquire", manager.lock("job").try_acquire())
@@ -193,7 +193,7 @@ async fn the_error_about_a_missing_permission_names_all_that_are_needed() {
 }
 
 #[tokio::test]
-async fn a_user_who_lacks_one_command_of_the_wait_queue_leaves_no_lock_behind() {
+async fn missing_wait_queue_command_leaves_no_lock() {
     let without = async |command: &str| {
         let (server, admin) = redis().await;
         let rules = ["~*", "&*", "+@all", &format!("-{command}")].map(str::to_owned);
@@ -219,7 +219,7 @@ async fn a_user_who_lacks_one_command_of_the_wait_queue_leaves_no_lock_behind() 
 }
 
 #[tokio::test]
-async fn a_user_with_the_least_permissions_may_acquire_renew_and_release() {
+async fn minimal_user_can_acquire_renew_and_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let request = manager.lock("job").ttl(Duration::from_secs(10));
@@ -231,7 +231,7 @@ async fn a_user_with_the_least_permissions_may_acquire_renew_and_release() {
 }
 
 #[tokio::test]
-async fn a_user_with_the_least_permissions_may_hold_at_least() {
+async fn minimal_user_can_use_hold_at_least() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let request = manager.lock("job").ttl(LONG).hold_at_least(TIMEOUT);
@@ -241,7 +241,7 @@ async fn a_user_with_the_least_permissions_may_hold_at_least() {
 }
 
 #[tokio::test]
-async fn a_user_with_the_least_permissions_is_woken_by_a_release() {
+async fn minimal_user_is_woken_by_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -255,7 +255,7 @@ async fn a_user_with_the_least_permissions_is_woken_by_a_release() {
 }
 
 #[tokio::test]
-async fn a_user_with_the_least_permissions_may_inspect_and_force_a_release() {
+async fn minimal_user_can_inspect_and_force_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -266,7 +266,7 @@ async fn a_user_with_the_least_permissions_may_inspect_and_force_a_release() {
 }
 
 #[tokio::test]
-async fn a_forced_release_without_the_permission_to_publish_frees_the_lock() {
+async fn force_release_works_without_publish_permission() {
     let server = RedisServer::start();
     let manager = user(&server, &COMMANDS, &[KEYS]).await;
     let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -275,7 +275,7 @@ async fn a_forced_release_without_the_permission_to_publish_frees_the_lock() {
 }
 
 #[tokio::test]
-async fn a_missing_permission_that_slows_waiters_down_is_a_warning() {
+async fn missing_waiter_permissions_log_warnings() {
     let ((server, admin), traces) = (redis().await, lock_tests::traces::Traces::of_process());
     server.user("slow-locker", "secret", &["~*", "&*", "+@all", "-subscribe", "-zadd"]);
     let locks = LockManager::connect(server.url_with("slow-locker:secret@", ""))

@@ -14,7 +14,7 @@ async fn works_at_once(manager: &LockManager) {
 }
 
 #[tokio::test]
-async fn the_first_call_after_the_connection_dropped_works() {
+async fn first_call_after_dropped_connection_succeeds() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
@@ -26,7 +26,7 @@ async fn the_first_call_after_the_connection_dropped_works() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_the_clients_were_killed_works() {
+async fn first_call_after_client_kill_succeeds() {
     let (server, manager) = redis().await;
     for _ in 0..10 {
         works_at_once(&manager).await;
@@ -35,7 +35,7 @@ async fn the_first_call_after_the_clients_were_killed_works() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_a_restart_works() {
+async fn first_call_after_restart_succeeds() {
     let (mut server, manager) = redis().await;
     works_at_once(&manager).await;
     server.restart();
@@ -43,7 +43,7 @@ async fn the_first_call_after_a_restart_works() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_a_restart_works_on_a_unix_socket() {
+async fn first_call_after_restart_succeeds_on_unix_socket() {
     let mut server = RedisServer::start();
     let manager = LockManager::connect(&server.unix_url()).await.unwrap();
     works_at_once(&manager).await;
@@ -52,7 +52,7 @@ async fn the_first_call_after_a_restart_works_on_a_unix_socket() {
 }
 
 #[tokio::test]
-async fn many_first_calls_after_a_drop_work() {
+async fn concurrent_calls_after_dropped_connection_succeed() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
@@ -68,7 +68,7 @@ async fn many_first_calls_after_a_drop_work() {
 }
 
 #[tokio::test]
-async fn a_server_that_was_down_for_a_while_is_found_again() {
+async fn calls_recover_after_server_was_down() {
     let (mut server, manager) = redis().await;
     server.kill();
     within(ANSWER, "acquire", manager.lock("job").try_acquire())
@@ -82,7 +82,7 @@ async fn a_server_that_was_down_for_a_while_is_found_again() {
 }
 
 #[tokio::test]
-async fn a_server_that_hung_works_again_when_it_wakes() {
+async fn calls_recover_after_hung_server_resumes() {
     let (server, manager) = redis().await;
     server.pause();
     within(ANSWER, "acquire", manager.lock("job").try_acquire())
@@ -96,7 +96,7 @@ async fn a_server_that_hung_works_again_when_it_wakes() {
 }
 
 #[tokio::test]
-async fn a_connection_that_hangs_forever_is_replaced() {
+async fn silent_connection_is_replaced() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_connection_that_hangs_forever_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_hold_survives_the_loss_of_its_connection() {
+async fn lease_survives_dropped_connection() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_hold_survives_the_loss_of_its_connection() {
 }
 
 #[tokio::test]
-async fn a_hold_survives_a_server_that_hangs_for_less_than_its_ttl() {
+async fn lease_survives_server_hang_shorter_than_ttl() {
     let (server, manager) = redis().await;
     let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
@@ -145,7 +145,7 @@ async fn a_hold_survives_a_server_that_hangs_for_less_than_its_ttl() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_subscription_was_killed_gets_the_lock_when_it_is_released() {
+async fn waiter_acquires_lock_after_killed_subscription() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let another = LockManager::connect(&server.url()).await.unwrap();
@@ -164,7 +164,7 @@ fn waits_for_a_wake_up(manager: LockManager) -> tokio::task::JoinHandle<Result<L
 }
 
 #[tokio::test]
-async fn a_waiter_with_rare_rechecks_whose_command_connection_broke_gets_the_lock_when_it_is_released() {
+async fn release_wakes_waiter_after_command_connection_is_killed() {
     let (server, manager) = redis().await;
     server.cli(&["ACL", "SETUSER", "waiter", "on", "nopass", "~*", "&*", "+@all"]);
     let another = LockManager::connect(server.url_with("waiter:any@", "")).await.unwrap();
@@ -178,7 +178,7 @@ async fn a_waiter_with_rare_rechecks_whose_command_connection_broke_gets_the_loc
 }
 
 #[tokio::test]
-async fn a_waiter_with_rare_rechecks_whose_connections_broke_gets_the_lock_that_was_released_meanwhile() {
+async fn waiter_notices_release_missed_while_disconnected() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let direct = LockManager::connect(server.url()).await.unwrap();
@@ -194,7 +194,7 @@ async fn a_waiter_with_rare_rechecks_whose_connections_broke_gets_the_lock_that_
 }
 
 #[tokio::test]
-async fn a_waiter_goes_on_when_the_server_comes_back_empty() {
+async fn waiter_acquires_lock_after_server_restarts_empty() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
@@ -205,7 +205,7 @@ async fn a_waiter_goes_on_when_the_server_comes_back_empty() {
 }
 
 #[tokio::test]
-async fn a_call_outlives_the_restart_of_its_server() {
+async fn try_acquire_survives_server_restart() {
     let (mut server, manager) = redis().await;
     server.kill();
     let call = spawn(manager.lock("job").try_acquire());

@@ -32,7 +32,7 @@ async fn renewing_guard(manager: &LockManager) -> LockGuard {
 }
 
 #[tokio::test]
-async fn a_server_out_of_memory_refuses_under_every_policy_until_it_has_memory_again() {
+async fn out_of_memory_server_is_unavailable_until_limit_is_lifted() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     out_of_memory(&server);
@@ -42,7 +42,7 @@ async fn a_server_out_of_memory_refuses_under_every_policy_until_it_has_memory_a
 }
 
 #[tokio::test]
-async fn renewals_go_on_when_the_server_is_out_of_memory_and_forgot_its_scripts() {
+async fn renewal_works_when_server_is_out_of_memory() {
     let (server, manager) = redis().await;
     let guard = renewing_guard(&manager).await;
     out_of_memory(&server);
@@ -52,7 +52,7 @@ async fn renewals_go_on_when_the_server_is_out_of_memory_and_forgot_its_scripts(
 }
 
 #[tokio::test]
-async fn a_release_works_when_the_server_is_out_of_memory() {
+async fn release_works_when_server_is_out_of_memory() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     out_of_memory(&server);
@@ -61,7 +61,7 @@ async fn a_release_works_when_the_server_is_out_of_memory() {
 }
 
 #[tokio::test]
-async fn a_dropped_guard_releases_when_the_server_is_out_of_memory_and_forgot_its_scripts() {
+async fn dropped_guard_releases_when_out_of_memory_after_script_flush() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     out_of_memory(&server);
@@ -71,7 +71,7 @@ async fn a_dropped_guard_releases_when_the_server_is_out_of_memory_and_forgot_it
 }
 
 #[tokio::test]
-async fn a_held_lock_is_a_conflict_even_when_the_server_is_out_of_memory_or_unavailable() {
+async fn out_of_memory_server_never_grants_held_lock() {
     let (server, manager) = redis().await;
     let _guard = renewing_guard(&manager).await;
     out_of_memory(&server);
@@ -83,7 +83,7 @@ async fn a_held_lock_is_a_conflict_even_when_the_server_is_out_of_memory_or_unav
 }
 
 #[tokio::test]
-async fn a_read_only_replica_refuses_under_every_policy_until_it_is_a_master_again() {
+async fn read_only_replica_is_unavailable_until_promoted() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     read_only(&server);
@@ -93,7 +93,7 @@ async fn a_read_only_replica_refuses_under_every_policy_until_it_is_a_master_aga
 }
 
 #[tokio::test]
-async fn a_lease_on_a_server_that_became_read_only_is_held_until_its_deadline() {
+async fn lease_on_read_only_server_lasts_until_deadline() {
     let (server, manager) = redis().await;
     let ttl = Duration::from_secs(3);
     let request = manager.lock("job").ttl(ttl).renew_every(ms(200));
@@ -106,7 +106,7 @@ async fn a_lease_on_a_server_that_became_read_only_is_held_until_its_deadline() 
 }
 
 #[tokio::test]
-async fn a_replica_without_its_master_that_serves_nothing_refuses_under_every_policy() {
+async fn replica_refusing_stale_reads_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "replica-serve-stale-data", "no"]);
@@ -115,7 +115,7 @@ async fn a_replica_without_its_master_that_serves_nothing_refuses_under_every_po
 }
 
 #[tokio::test]
-async fn a_master_with_too_few_replicas_refuses_under_every_policy() {
+async fn master_with_too_few_replicas_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
@@ -123,7 +123,7 @@ async fn a_master_with_too_few_replicas_refuses_under_every_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_busy_with_a_script_refuses_under_every_policy() {
+async fn server_busy_with_script_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "lua-time-limit", "50"]);
@@ -146,7 +146,7 @@ async fn a_server_busy_with_a_script_refuses_under_every_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_still_loading_refuses_under_every_policy() {
+async fn server_loading_data_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["DEBUG", "POPULATE", "20000", "filler", "1000"]);
@@ -173,7 +173,7 @@ async fn a_server_that_is_still_loading_refuses_under_every_policy() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_is_an_error_of_its_own_under_every_policy() {
+async fn wrong_type_key_fails_every_policy_and_stays_unchanged() {
     let (server, manager) = redis().await;
     for policy in Policy::ALL {
         server.cli(&["RPUSH", &full(policy.key()), "a"]);
@@ -197,7 +197,7 @@ async fn a_key_of_another_type_is_an_error_of_its_own_under_every_policy() {
 }
 
 #[tokio::test]
-async fn every_type_but_a_string_is_another_type() {
+async fn every_non_string_key_returns_wrong_type() {
     let (server, manager) = redis().await;
     let others: [&[&str]; 5] = [
         &["RPUSH", "lock:list", "a"],
@@ -215,7 +215,7 @@ async fn every_type_but_a_string_is_another_type() {
 }
 
 #[tokio::test]
-async fn forcing_the_release_of_a_key_of_another_type_leaves_it_alone() {
+async fn wrong_type_key_fails_inspect_and_force_release() {
     let (server, manager) = redis().await;
     server.cli(&["RPUSH", "lock:job", "a"]);
     let error = manager.inspect("job").await.unwrap_err();
@@ -242,7 +242,7 @@ async fn until_refused(server: &RedisServer, code: &str) {
 }
 
 #[tokio::test]
-async fn a_call_is_refused_and_then_served() {
+async fn try_acquire_retries_transient_server_errors() {
     // Of a master that is not there.
     const REPLICA: &[&str] = &["REPLICAOF", "127.0.0.1", "1"];
     const MASTER: &[&str] = &["REPLICAOF", "NO", "ONE"];
@@ -289,7 +289,7 @@ async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
 }
 
 #[tokio::test]
-async fn a_call_follows_its_address_to_the_new_primary() {
+async fn try_acquire_follows_address_to_new_primary() {
     let (old, new, proxy, manager) = moved().await;
     let guard = manager.lock("job").acquire().await.unwrap();
     guard.release().await.unwrap();
@@ -302,7 +302,7 @@ async fn a_call_follows_its_address_to_the_new_primary() {
 }
 
 #[tokio::test]
-async fn renewals_releases_and_questions_follow_the_address_to_the_new_primary() {
+async fn renewal_release_and_inspect_follow_address_to_new_primary() {
     let (old, new, proxy, manager) = moved().await;
     let request = manager.lock("job").ttl(Duration::from_secs(10));
     let guard = request.renew_every(ms(200)).acquire().await.unwrap();
@@ -323,7 +323,7 @@ async fn renewals_releases_and_questions_follow_the_address_to_the_new_primary()
 }
 
 #[tokio::test]
-async fn an_error_keeps_what_the_server_or_the_system_said_as_its_source() {
+async fn error_keeps_server_or_io_error_as_source() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
@@ -340,7 +340,7 @@ async fn an_error_keeps_what_the_server_or_the_system_said_as_its_source() {
 }
 
 #[tokio::test]
-async fn a_call_that_waits_finds_the_successor_of_a_read_only_server_by_itself() {
+async fn waiting_call_follows_address_to_new_primary() {
     let (old, proxy, manager) = behind_proxy().await;
     let new = RedisServer::start();
     proxy.lead_to(&new);

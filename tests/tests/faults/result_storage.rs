@@ -33,7 +33,7 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_result() {
+async fn each_key_succeeds_once_despite_crashes_and_outage() {
     let server = RedisServer::start();
     for night in (0..NIGHTS).step_by(20) {
         // Somebody began this one, and was killed.
@@ -66,7 +66,7 @@ async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_
 }
 
 #[tokio::test]
-async fn a_server_without_memory_keeps_the_lock_until_it_takes_the_result() {
+async fn lock_is_kept_until_full_server_accepts_result() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let job = async {
@@ -86,7 +86,7 @@ async fn a_server_without_memory_keeps_the_lock_until_it_takes_the_result() {
 }
 
 #[tokio::test]
-async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
+async fn lost_reply_at_any_step_causes_no_second_run() {
     #[lock_runtime::distributed_lock(key = "job:<id>", on_conflict = "skip", once = "1h", hold_at_least = "1h", manager = locks)]
     async fn job(locks: &LockManager, id: usize, runs: &AtomicU32) -> Result<(), LockError> {
         runs.fetch_add(1, Ordering::SeqCst);
@@ -109,7 +109,7 @@ async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
 }
 
 #[tokio::test]
-async fn with_hold_at_least_the_reply_to_a_late_renewal_does_not_free_the_lock_before_the_result_is_stored() {
+async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     let fixture = Fixture::remote(Topology::Redis, ms(40)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     let request = |key| {

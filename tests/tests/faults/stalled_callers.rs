@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use crate::support::behind_proxy;
 
 #[tokio::test]
-async fn a_result_is_stored_although_the_thread_is_blocked_after_the_body() {
+async fn result_is_stored_while_caller_thread_is_blocked() {
     const TTL: Duration = Duration::from_secs(2);
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager().clone());
@@ -47,7 +47,7 @@ async fn a_result_is_stored_although_the_thread_is_blocked_after_the_body() {
 }
 
 #[tokio::test]
-async fn calls_that_wait_for_replicas_and_are_not_polled_block_no_other_call() {
+async fn unpolled_calls_waiting_for_replicas_block_no_other_call() {
     let replication = Replication::start(1);
     let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
     let locks = builder.connect().await.unwrap();
@@ -59,7 +59,7 @@ async fn calls_that_wait_for_replicas_and_are_not_polled_block_no_other_call() {
 }
 
 #[tokio::test]
-async fn calls_that_are_not_polled_during_an_outage_stop_no_reconnect() {
+async fn unpolled_calls_do_not_prevent_reconnect() {
     let (_server, proxy, locks) = behind_proxy().await;
     let request = locks.lock("held").ttl(LONG).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
@@ -79,7 +79,7 @@ async fn calls_that_are_not_polled_during_an_outage_stop_no_reconnect() {
 }
 
 #[tokio::test]
-async fn the_time_for_which_the_thread_is_blocked_is_no_outage() {
+async fn blocked_caller_thread_does_not_count_as_outage() {
     let runs = AtomicUsize::new(0);
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(20)).await;

@@ -68,7 +68,7 @@ fn secure(server: &RedisServer) -> String {
 }
 
 #[test]
-fn a_server_whose_authority_is_trusted_works_without_an_installed_crypto_provider() {
+fn trusted_server_works_without_installed_crypto_provider() {
     let (server, folder) = server_with_tls();
     let said = client(&secure(&server), Some(&folder.path().join("ca.pem")));
     assert_eq!(said.trim(), "ok");
@@ -76,7 +76,7 @@ fn a_server_whose_authority_is_trusted_works_without_an_installed_crypto_provide
 
 /// The program links rustls with one provider, as most do.
 #[test]
-fn a_program_has_its_own_tls_beside_ours() {
+fn application_can_use_its_own_tls_provider() {
     let (server, folder) = server_with_tls();
     for own in ["build", "install"] {
         let said = child(&["own-tls", &secure(&server), own], Some(&folder.path().join("ca.pem")));
@@ -85,14 +85,14 @@ fn a_program_has_its_own_tls_beside_ours() {
 }
 
 #[test]
-fn a_server_is_known_by_its_name_too() {
+fn certificate_is_verified_by_host_name() {
     let (server, folder) = server_with_tls();
     let url = format!("rediss://localhost:{}", server.port());
     assert_eq!(client(&url, Some(&folder.path().join("ca.pem"))).trim(), "ok");
 }
 
 #[test]
-fn a_server_whose_authority_is_not_trusted_is_an_error_that_says_so() {
+fn untrusted_authority_error_suggests_tls_ca() {
     let (server, _folder) = server_with_tls();
     let (_another, folder) = server_with_tls();
     let said = client(&secure(&server), Some(&folder.path().join("ca.pem")));
@@ -100,14 +100,14 @@ fn a_server_whose_authority_is_not_trusted_is_an_error_that_says_so() {
 }
 
 #[test]
-fn a_system_that_trusts_nobody_is_an_error_that_names_the_package() {
+fn empty_trust_store_error_names_ca_certificates() {
     let (server, _folder) = server_with_tls();
     let said = client(&secure(&server), None);
     assert!(said.contains("error:") && said.contains("ca-certificates"), "{said}");
 }
 
 #[test]
-fn a_server_under_another_name_than_its_certificate_is_an_error() {
+fn host_name_mismatch_error_lists_certificate_names() {
     let (server, folder) = server_with_tls();
     // 127.0.0.1 as an IPv6 address, which stands in no certificate.
     let url = format!("rediss://[::ffff:127.0.0.1]:{}", server.port());
@@ -119,7 +119,7 @@ fn a_server_under_another_name_than_its_certificate_is_an_error() {
 }
 
 #[test]
-fn a_server_without_tls_is_an_error_that_names_it() {
+fn tls_client_on_plain_server_suggests_redis_scheme() {
     let (server, (_another, folder)) = (RedisServer::start(), server_with_tls());
     let others = [("+cluster", ""), ("+sentinel", "/main")]
         .map(|(kind, service)| format!("rediss{kind}://127.0.0.1:{}{service}", server.port()));
@@ -135,7 +135,7 @@ fn a_server_without_tls_is_an_error_that_names_it() {
 }
 
 #[test]
-fn a_server_with_tls_is_an_error_for_a_client_without() {
+fn plain_client_on_tls_server_suggests_rediss_scheme() {
     let (server, _folder) = server_with_tls();
     let others = [("+cluster", ""), ("+sentinel", "/main")]
         .map(|(kind, service)| format!("redis{kind}://127.0.0.1:{}{service}", server.port()));
@@ -180,7 +180,7 @@ async fn connect(server: &RedisServer, tls: Tls) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn a_server_that_signed_its_own_certificate_is_trusted_by_that_certificate() {
+async fn self_signed_certificate_is_trusted_when_passed_as_ca() {
     let (server, _folder, pem) = self_signed(&["127.0.0.1"]);
     connect(&server, Tls::new().ca(pem)).await.unwrap();
     let error = connect(&server, Tls::new().ca(Authority::new().pem()))
@@ -190,7 +190,7 @@ async fn a_server_that_signed_its_own_certificate_is_trusted_by_that_certificate
 }
 
 #[tokio::test]
-async fn a_certificate_that_signed_itself_counts_for_its_own_names_only() {
+async fn self_signed_certificate_must_match_host_name() {
     let (server, _folder, pem) = self_signed(&["redis.internal"]);
     let error = connect(&server, Tls::new().ca(pem)).await.unwrap_err();
     assert!(
@@ -200,7 +200,7 @@ async fn a_certificate_that_signed_itself_counts_for_its_own_names_only() {
 }
 
 #[tokio::test]
-async fn any_certificate_is_accepted_where_the_option_says_so() {
+async fn danger_option_accepts_any_certificate() {
     let (server, _folder, _) = self_signed(&["redis.internal"]);
     connect(&server, Tls::new().danger_accept_any_certificate())
         .await

@@ -7,7 +7,7 @@ use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, poll_until, within};
 use crate::support::{ANSWER, Policy, WAIT, impatient, is_unavailable_under_every_policy, redis, until_subscribed};
 
 #[tokio::test]
-async fn a_killed_server_is_unavailable_in_time_under_every_policy() {
+async fn killed_server_is_unavailable_in_time_under_every_policy() {
     let mut server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.kill();
@@ -18,7 +18,7 @@ async fn a_killed_server_is_unavailable_in_time_under_every_policy() {
 }
 
 #[tokio::test]
-async fn a_hung_server_is_unavailable_in_time_under_every_policy() {
+async fn hung_server_is_unavailable_in_time_under_every_policy() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.pause();
@@ -28,7 +28,7 @@ async fn a_hung_server_is_unavailable_in_time_under_every_policy() {
 }
 
 #[tokio::test]
-async fn a_network_that_swallows_everything_is_unavailable_in_time_under_every_policy() {
+async fn frozen_network_is_unavailable_in_time_under_every_policy() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = impatient(&proxy.url()).await;
@@ -37,7 +37,7 @@ async fn a_network_that_swallows_everything_is_unavailable_in_time_under_every_p
 }
 
 #[tokio::test]
-async fn a_server_that_closes_every_connection_is_unavailable_in_time_under_every_policy() {
+async fn refused_connections_are_unavailable_in_time_under_every_policy() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = impatient(&proxy.url()).await;
@@ -47,7 +47,7 @@ async fn a_server_that_closes_every_connection_is_unavailable_in_time_under_ever
 }
 
 #[tokio::test]
-async fn asking_who_holds_a_lock_on_a_hung_server_is_answered_in_time() {
+async fn inspect_force_release_and_release_return_while_server_hangs() {
     let (server, manager) = redis().await;
     let guard = manager.lock("held").acquire().await.unwrap();
     server.pause();
@@ -60,7 +60,7 @@ async fn asking_who_holds_a_lock_on_a_hung_server_is_answered_in_time() {
 }
 
 #[tokio::test]
-async fn a_hundred_callers_of_a_hung_server_are_all_answered_in_time() {
+async fn hundred_callers_of_hung_server_fail_in_time() {
     let (server, manager) = redis().await;
     server.pause();
     let mut calls = tokio::task::JoinSet::new();
@@ -77,7 +77,7 @@ async fn a_hundred_callers_of_a_hung_server_are_all_answered_in_time() {
 }
 
 #[tokio::test]
-async fn a_shutdown_returns_although_the_server_hangs() {
+async fn shutdown_returns_while_server_hangs() {
     let (server, manager) = redis().await;
     let _guard = manager.lock("job").acquire().await.unwrap();
     server.pause();
@@ -86,7 +86,7 @@ async fn a_shutdown_returns_although_the_server_hangs() {
 }
 
 #[tokio::test]
-async fn inspect_and_force_release_say_that_the_server_is_gone() {
+async fn inspect_and_force_release_report_killed_server() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     server.kill();
