@@ -51,7 +51,7 @@ pub async fn free_soon(manager: &LockManager, key: &str) {
 
 /// Returns the lease of the enclosing body.
 #[must_use]
-pub fn lease_here() -> Lease {
+pub fn current_lease() -> Lease {
     lock_runtime::current().expect("a body under a lock has a lease")
 }
 
@@ -86,7 +86,7 @@ impl Gate {
     }
 
     /// Called by the body: signals that it has started, without waiting.
-    pub fn entered_and_open(&self) {
+    pub fn signal(&self) {
         self.entered.notify_one();
     }
 

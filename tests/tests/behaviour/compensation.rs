@@ -15,7 +15,7 @@ enum Outcome {
 }
 
 async fn refund(id: u64, reason: &LostReason, log: &Log) -> Result<Outcome, LockError> {
-    log.say("refunded");
+    log.push("refunded");
     Ok(Outcome::Refunded(id, *reason))
 }
 
@@ -29,7 +29,7 @@ async fn refund(id: u64, reason: &LostReason, log: &Log) -> Result<Outcome, Lock
 async fn ship(locks: LockManager, id: u64, gate: Gate, log: Log) -> Result<Outcome, LockError> {
     let _local = LogOnDrop(log.clone());
     gate.pass().await;
-    log.say("shipped");
+    log.push("shipped");
     Ok(Outcome::Shipped)
 }
 
@@ -138,7 +138,7 @@ async fn compensation_receives_shutdown_reason() {
     let gate = Gate::default();
     let call = spawn(endless(locks.clone(), gate.clone()));
     gate.entered().await;
-    soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
+    soon("the shutdown", locks.shutdown(Duration::ZERO)).await;
     let reason = soon("the compensation ends", call).await.unwrap().unwrap();
     assert_eq!(reason, LostReason::Shutdown);
 }
@@ -182,11 +182,11 @@ async fn parameters_unused_by_compensation_need_no_clone() {
 
 #[tokio::test(start_paused = true)]
 async fn compensation_has_no_current_lease() {
-    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = looks(), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = has_no_lease(), manager = locks)]
     async fn expires(locks: &LockManager) -> Result<bool, LockError> {
         std::future::pending().await
     }
-    async fn looks() -> Result<bool, LockError> {
+    async fn has_no_lease() -> Result<bool, LockError> {
         tokio::task::yield_now().await;
         Ok(current().is_none())
     }
@@ -197,7 +197,7 @@ async fn compensation_has_no_current_lease() {
 
 #[tokio::test]
 async fn lock_is_released_before_compensation_ends() {
-    // The key itself would live for a minute: whether it is free does not hang on its expiry.
+    // The ttl is a minute, so only a release can free the lock in time.
     #[distributed_lock(key = "job", ttl = "60s", compensate = takes(others), manager = locks)]
     async fn endless(locks: LockManager, others: LockManager, gate: Gate) -> Result<bool, LockError> {
         gate.pass().await;
@@ -213,7 +213,7 @@ async fn lock_is_released_before_compensation_ends() {
         let others = fixture.another_manager().clone();
         let call = spawn(endless(fixture.manager().clone(), others, gate.clone()));
         gate.entered().await;
-        soon("it shuts down", fixture.manager().shutdown(Duration::ZERO)).await;
+        soon("the shutdown", fixture.manager().shutdown(Duration::ZERO)).await;
         assert!(soon("the compensation ends", call).await.unwrap().unwrap());
     })
     .await;

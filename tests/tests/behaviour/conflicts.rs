@@ -8,7 +8,7 @@ use lock_tests::{Fixture, RedlockGroup, each_backend, poll_until, until_waited_f
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// The error names `owner` and the time that is left of [`TTL`].
+/// Asserts that `error` reports `owner` and a plausible remainder of [`TTL`].
 fn names(error: &LockError, owner: &str, when: &str) {
     assert!(error.is_conflict(), "{when}: {error:?}");
     let holder = error.holder().unwrap_or_else(|| panic!("{when}: {error:?}"));
@@ -21,8 +21,8 @@ fn names(error: &LockError, owner: &str, when: &str) {
     assert!(text.contains(owner) && text.contains("job"), "{when}: {text}");
 }
 
-/// What callers of `locks` are told while the owner `holder` has the lock.
-async fn all_are_told(locks: &LockManager, holder: &str) {
+/// Asserts that every caller of `locks` gets a conflict that reports `holder`.
+async fn assert_conflicts_report(locks: &LockManager, holder: &str) {
     let waits = async |wait| {
         locks
             .lock("job")
@@ -34,7 +34,7 @@ async fn all_are_told(locks: &LockManager, holder: &str) {
             .unwrap_err()
     };
     names(&waits(Duration::ZERO).await, holder, "at once");
-    // The first one tries by itself; the others wait behind it.
+    // Only the first waiter contacts the server; the others queue behind it.
     let (first, second, third) = tokio::join!(waits(ms(300)), waits(ms(250)), waits(ms(200)));
     for error in [first, second, third] {
         names(&error, holder, "after a wait");
@@ -45,9 +45,9 @@ async fn all_are_told(locks: &LockManager, holder: &str) {
 async fn conflict_reports_holder_and_remaining_ttl() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").ttl(TTL).acquire().await.unwrap();
-        all_are_told(fixture.manager(), "two").await;
-        // Also where the holder is of the same process.
-        all_are_told(fixture.another_manager(), "two").await;
+        assert_conflicts_report(fixture.manager(), "two").await;
+        // The holder may also belong to the same manager.
+        assert_conflicts_report(fixture.another_manager(), "two").await;
     })
     .await;
 }
@@ -61,7 +61,7 @@ async fn redlock_conflict_reports_holder_and_remaining_ttl() {
     };
     let (one, two) = (connect("one").await, connect("two").await);
     let _held = two.lock("job").ttl(TTL).acquire().await.unwrap();
-    all_are_told(&one, "two").await;
+    assert_conflicts_report(&one, "two").await;
 }
 
 #[tokio::test]
@@ -69,7 +69,7 @@ async fn conflict_with_foreign_client_reports_empty_owner() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:job", "c0ffee", "NX", "PX", "60000"]);
-    all_are_told(fixture.manager(), "").await;
+    assert_conflicts_report(fixture.manager(), "").await;
     server.cli(&["PERSIST", "lock:job"]);
     let error = fixture.manager().lock("job").wait(ms(50)).acquire().await.unwrap_err();
     let holder = error.holder().unwrap();

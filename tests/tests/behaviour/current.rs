@@ -6,7 +6,7 @@ use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::{drift, free_soon, ms};
 use lock_tests::{Fixture, each_backend, spawn};
 
-use crate::support::key_here;
+use crate::support::current_key;
 
 const TTL: Duration = Duration::from_secs(20);
 
@@ -55,14 +55,14 @@ async fn current_returns_lease_of_enclosing_body() {
 #[tokio::test]
 async fn current_is_visible_in_callees_across_awaits() {
     async fn deep(levels: u32) {
-        assert_eq!(key_here(), "job");
+        assert_eq!(current_key(), "job");
         tokio::task::yield_now().await;
-        assert_eq!(key_here(), "job");
+        assert_eq!(current_key(), "job");
         if levels > 0 {
             Box::pin(deep(levels - 1)).await;
         }
         tokio::time::sleep(ms(1)).await;
-        assert_eq!(key_here(), "job");
+        assert_eq!(current_key(), "job");
     }
     #[distributed_lock(key = "job", manager = locks)]
     async fn body(locks: &LockManager) -> Result<(), LockError> {
@@ -80,15 +80,15 @@ async fn current_returns_innermost_lease() {
     #[distributed_lock(key = "inner", manager = locks)]
     async fn inner(locks: &LockManager) -> Result<String, LockError> {
         tokio::task::yield_now().await;
-        Ok(key_here())
+        Ok(current_key())
     }
     #[distributed_lock(key = "outer", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         assert_eq!(inner(locks).await?, "inner");
-        assert_eq!(key_here(), "outer");
+        assert_eq!(current_key(), "outer");
         let (a, b) = tokio::join!(inner(locks), async {
             tokio::task::yield_now().await;
-            key_here()
+            current_key()
         });
         assert_eq!((a?.as_str(), b.as_str()), ("inner", "outer"));
         Ok(())
@@ -99,15 +99,15 @@ async fn current_returns_innermost_lease() {
 
 #[tokio::test]
 async fn current_is_visible_in_destructors_of_body() {
-    struct Looks<'a>(&'a mut bool);
-    impl Drop for Looks<'_> {
+    struct ReadsCurrent<'a>(&'a mut bool);
+    impl Drop for ReadsCurrent<'_> {
         fn drop(&mut self) {
             *self.0 = current().is_some_and(|lease| lease.is_held());
         }
     }
     #[distributed_lock(key = "job", manager = locks)]
     async fn body(locks: &LockManager, saw: &mut bool) -> Result<(), LockError> {
-        let _looks = Looks(saw);
+        let _probe = ReadsCurrent(saw);
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -134,7 +134,7 @@ async fn current_follows_body_across_threads() {
     async fn body(locks: LockManager, id: usize) -> Result<(), LockError> {
         let own = format!("job:{id}");
         for _ in 0..200 {
-            assert_eq!(key_here(), own);
+            assert_eq!(current_key(), own);
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -154,17 +154,17 @@ async fn current_is_restored_after_panic() {
     #[distributed_lock(key = "inner", manager = locks)]
     async fn panics(locks: &LockManager) -> Result<(), LockError> {
         tokio::task::yield_now().await;
-        panic!("this body panics because the test wants it to")
+        panic!("this body panics on purpose")
     }
     #[distributed_lock(key = "outer", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<String, LockError> {
         AssertUnwindSafe(panics(locks)).catch_unwind().await.unwrap_err();
-        Ok(key_here())
+        Ok(current_key())
     }
     let locks = LockManager::in_memory();
     AssertUnwindSafe(panics(&locks)).catch_unwind().await.unwrap_err();
     assert!(current().is_none());
-    // Its release continues in the background.
+    // The release after the panic runs in the background.
     free_soon(&locks, "inner").await;
     assert_eq!(outer(&locks).await.unwrap(), "outer");
     assert!(current().is_none());

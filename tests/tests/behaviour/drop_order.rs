@@ -6,7 +6,7 @@ use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{BodyError, ENDS, End, Log, Witness, end, run_to_end};
 
-/// What a pattern takes apart and only in part binds.
+/// A struct for a pattern that binds only one of its fields.
 struct Pair {
     bound: Witness,
     #[allow(dead_code, reason = "dropped, never read")]
@@ -76,7 +76,7 @@ async fn never() -> Result<(), BodyError> {
     panic!("nothing was lost")
 }
 
-/// Everything that was dropped was dropped while the lock was held, and then the lock was freed.
+/// Asserts that the lock is released, and that each named value was dropped before that.
 async fn assert_all_held(fixture: &Fixture, ends: End, log: &Log, names: &[&str]) {
     free_soon(fixture.another_manager(), "job").await;
     let mut lines = log.lines();
@@ -86,7 +86,7 @@ async fn assert_all_held(fixture: &Fixture, ends: End, log: &Log, names: &[&str]
     assert_eq!(lines, expected, "{ends:?}");
 }
 
-/// Makes witnesses that look through the other manager.
+/// Returns a factory for witnesses that inspect the lock through the other manager.
 fn witnesses(fixture: &Fixture, log: &Log) -> impl Fn(&'static str) -> Witness {
     let (manager, log) = (fixture.another_manager().clone(), log.clone());
     move |name| Witness::new(name, "job", &manager, &log)

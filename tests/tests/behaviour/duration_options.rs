@@ -124,7 +124,7 @@ async fn delay_expression_schedules_job_and_is_validated() {
     }
 }
 
-/// A manager, and a setting of its process.
+/// A manager with a per-process ttl setting.
 struct Replica {
     locks: LockManager,
     ttl: Duration,

@@ -1,4 +1,4 @@
-//! Error messages, and that an unavailable backend is not reported as a conflict.
+//! The messages and accessors of `LockError`, and its conversion to other error types.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ async fn conflict_message_names_key() {
     assert_helpful(&error, "job:a b");
 }
 
-/// The text names the key, and says more than a label would.
+/// Asserts that the message contains `names` and is a full sentence.
 fn assert_helpful(error: &LockError, names: &str) {
     let text = error.to_string();
-    assert!(text.contains(names), "it names {names}: {text}");
-    assert!(text.split_whitespace().count() >= 6, "it says what to do: {text}");
+    assert!(text.contains(names), "{names} is missing: {text}");
+    assert!(text.split_whitespace().count() >= 6, "{text}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -31,10 +31,7 @@ async fn lost_message_names_key_and_reason() {
         .unwrap_err();
     assert_helpful(&error, "job:7");
     let cause = LostReason::Expired.to_string();
-    assert!(
-        error.to_string().contains(&cause),
-        "it names the cause, {cause}: {error}"
-    );
+    assert!(error.to_string().contains(&cause), "{error}");
 }
 
 #[tokio::test]
@@ -43,7 +40,7 @@ async fn reentered_message_names_key_and_option() {
     let body = async { locks.lock("job:7").acquire().await.map(|_| ()).unwrap_err() };
     let error = locks.lock("job:7").run(body).await.unwrap();
     assert_helpful(&error, "job:7");
-    assert!(error.to_string().contains("reentrant"), "it names the option: {error}");
+    assert!(error.to_string().contains("reentrant"), "{error}");
 }
 
 #[tokio::test]
@@ -60,13 +57,10 @@ async fn invalid_option_message_names_option() {
     let locks = LockManager::in_memory();
     let error = locks.lock("job:7").ttl(ms(10)).acquire().await.unwrap_err();
     let text = error.to_string();
-    assert!(
-        text.contains("ttl") && text.contains("100"),
-        "it names the option and its limit: {text}"
-    );
+    assert!(text.contains("ttl") && text.contains("100"), "{text}");
     let request = locks.lock("job:7").ttl(ms(1000)).renew_every(ms(900));
     let error = request.acquire().await.unwrap_err();
-    assert!(error.to_string().contains("renew"), "it names the option: {error}");
+    assert!(error.to_string().contains("renew"), "{error}");
 }
 
 #[tokio::test]
@@ -81,10 +75,7 @@ async fn wrong_type_message_names_key() {
 async fn overlong_key_returns_invalid_key() {
     let error = Key::new("k".repeat(1025)).unwrap_err();
     assert!(matches!(error, LockError::InvalidKey { .. }), "{error:?}");
-    assert!(
-        error.to_string().split_whitespace().count() >= 6,
-        "it says what to do: {error}"
-    );
+    assert!(error.to_string().split_whitespace().count() >= 6, "{error}");
 }
 
 #[test]
@@ -102,7 +93,7 @@ async fn url_error_has_no_key_or_lost_reason() {
     assert!(error.lost_reason().is_none());
 }
 
-/// Error types of other crates, for which nobody can write `From<LockError>`.
+/// Users cannot implement `From<LockError>` for error types of other crates.
 mod foreign_error_types {
     use super::*;
     use std::io;

@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, free_soon, lease_here, ms, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, current_lease, free_soon, ms, soon};
 use lock_tests::{each_backend, spawn, until_renewed};
 
 #[distributed_lock(key = "job", manager = locks)]
 async fn fence(locks: &LockManager) -> Result<Fence, LockError> {
-    Ok(lease_here().fence())
+    Ok(current_lease().fence())
 }
 
 fn assert_grows(fences: &[Fence]) {
@@ -83,7 +83,7 @@ async fn fencing_token_fits_i64() {
 async fn fencing_tokens_increase_under_contention() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
     async fn note(locks: LockManager, notes: std::sync::Arc<std::sync::Mutex<Vec<Fence>>>) -> Result<(), LockError> {
-        notes.lock().unwrap().push(lease_here().fence());
+        notes.lock().unwrap().push(current_lease().fence());
         Ok(())
     }
     each_backend(async |fixture| {
@@ -95,7 +95,7 @@ async fn fencing_tokens_increase_under_contention() {
             })
             .collect();
         for task in tasks {
-            soon("its turn comes", task).await.unwrap().unwrap();
+            soon("the task gets the lock", task).await.unwrap().unwrap();
         }
         free_soon(fixture.manager(), "job").await;
         assert_eq!(notes.lock().unwrap().len(), 10);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, can_acquire, drift, free_soon, held, lease_here, ms, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, can_acquire, current_lease, drift, free_soon, held, ms, soon};
 use lock_tests::{Fixture, SOON, each_backend};
 use tokio::time::Instant;
 
@@ -63,7 +63,7 @@ async fn release_of_taken_lock_returns_lost_and_keeps_new_holder() {
     .await;
 }
 
-/// Whether a type is `Clone`: the inherent constant is there only if it is, and is looked up first.
+/// Detects `Clone`: the inherent constant exists only for `Clone` types, and shadows the trait's.
 struct Probe<T>(std::marker::PhantomData<T>);
 
 trait NotClone {
@@ -78,7 +78,7 @@ impl<T: Clone> Probe<T> {
 
 #[test]
 fn guard_cannot_be_released_twice() {
-    // `release` takes the guard, and there is no second one.
+    // `release` consumes the guard, and the guard cannot be cloned.
     async fn release(guard: LockGuard) -> Result<(), LockError> {
         LockGuard::release(guard).await
     }
@@ -103,7 +103,7 @@ async fn acquire_uses_default_wait_of_manager() {
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
     let locks = fixture.builder().default_wait(ms(500)).connect().await.unwrap();
     let begun = Instant::now();
-    let error = soon("it gives up", locks.lock("job").acquire()).await.unwrap_err();
+    let error = soon("the wait ends", locks.lock("job").acquire()).await.unwrap_err();
     assert!(error.is_conflict(), "{error:?}");
     assert!(begun.elapsed() >= ms(500));
 }
@@ -113,7 +113,7 @@ async fn zero_wait_acquire_conflicts_at_once() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
         let lock = fixture.manager().lock("job").wait(Duration::ZERO);
-        assert!(soon("a refusal", lock.acquire()).await.unwrap_err().is_conflict());
+        assert!(soon("an error", lock.acquire()).await.unwrap_err().is_conflict());
     })
     .await;
 }
@@ -123,7 +123,7 @@ async fn try_acquire_ignores_wait() {
     each_backend(async |fixture| {
         let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
         let lock = fixture.manager().lock("job").wait(Duration::from_secs(60));
-        assert!(soon("a refusal", lock.try_acquire()).await.unwrap().is_none());
+        assert!(soon("an error", lock.try_acquire()).await.unwrap().is_none());
     })
     .await;
 }
@@ -142,7 +142,7 @@ async fn run_holds_lock_and_reports_loss_and_conflict() {
     let fixture = Fixture::memory().await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let body = async {
-        assert_eq!(lease_here().key().as_str(), "job");
+        assert_eq!(current_lease().key().as_str(), "job");
         assert!(held(others, "job").await);
     };
     locks.lock("job").run(body).await.unwrap();
@@ -157,7 +157,7 @@ async fn run_holds_lock_and_reports_loss_and_conflict() {
     assert_eq!(error.lost_reason(), Some(LostReason::Expired));
 
     let lost = locks.lock("job").ttl(ms(1000)).never_renew().continue_when_lost();
-    let body = async { lease_here().lost().await };
+    let body = async { current_lease().lost().await };
     assert_eq!(
         soon("the lease ends", lost.run(body)).await.unwrap(),
         LostReason::Expired
@@ -175,7 +175,7 @@ async fn run_holds_lock_and_reports_loss_and_conflict() {
 async fn ttl_defaults_to_manager_setting() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn by_default(locks: &LockManager) -> Result<Duration, LockError> {
-        Ok(lease_here().remaining())
+        Ok(current_lease().remaining())
     }
     let fixture = Fixture::memory().await;
     let thirty = Duration::from_secs(30);
@@ -233,7 +233,7 @@ async fn minimum_and_maximum_option_values_are_accepted() {
             lock().wait(century),
         ];
         for request in requests {
-            // A ttl of 100 ms may be over when it is released.
+            // A lease of 100 ms may expire before the release.
             let _ = request.acquire().await.unwrap().release().await;
             free_soon(fixture.manager(), "job").await;
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::support::{BodyError, ENDS, End, end, run_to_end};
 
 const LEAST: Duration = ms(1200);
-/// Far below [`TTL`], so that neither is taken for the other.
+/// Far below [`TTL`], so that a test can tell which of the two applies.
 const MINIMUM: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(600);
 
@@ -20,8 +20,8 @@ async fn job(locks: LockManager, gate: Gate, ends: End) -> Result<(), BodyError>
     end(ends).await
 }
 
-/// Waits until the lock is free, and gives the moment when that was seen first.
-async fn taken_until(fixture: &Fixture, key: &str) -> Instant {
+/// Waits until the lock is free, and returns that moment.
+async fn until_free(fixture: &Fixture, key: &str) -> Instant {
     let next = fixture.another_manager().lock(key).wait(TIMEOUT).acquire().await;
     let freed = Instant::now();
     next.expect("the lock is free in the end").release().await.unwrap();
@@ -34,14 +34,11 @@ async fn lock_stays_held_for_minimum_however_body_ends() {
         let one = async |ends: End| {
             let (gate, before) = (Gate::default(), Instant::now());
             run_to_end(job(fixture.manager().clone(), gate.clone(), ends), &gate, ends).await;
-            let kept = taken_until(&fixture, &format!("job:{ends}"))
+            let kept = until_free(&fixture, &format!("job:{ends}"))
                 .await
                 .duration_since(before);
             assert!(kept >= LEAST, "{ends}: only for {kept:?}");
-            assert!(
-                kept < LEAST + BELOW_DEFAULT_WAIT,
-                "{ends}: for {kept:?}, which is more than was asked for"
-            );
+            assert!(kept < LEAST + BELOW_DEFAULT_WAIT, "{ends}: held for {kept:?}");
         };
         futures_util::future::join_all(ENDS.map(one)).await;
     })
@@ -75,7 +72,7 @@ async fn hold_at_least_counts_from_acquire() {
     soon("the call returns", call).await.unwrap().unwrap();
     assert!(
         !held(fixture.another_manager(), "job:Returns").await,
-        "its time was over already"
+        "the minimum has passed"
     );
 }
 
@@ -101,22 +98,22 @@ async fn hold_at_least_applies_after_max_hold() {
     let before = Instant::now();
     let ended = soon("max_hold is over", endless(fixture.manager())).await;
     assert!(matches!(ended, Err(BodyError::Lock(error)) if error.is_lost()));
-    let kept = taken_until(&fixture, "job").await.duration_since(before);
+    let kept = until_free(&fixture, "job").await.duration_since(before);
     assert!(kept >= ms(4500), "only for {kept:?}");
 }
 
-/// How much longer the lock stays taken; zero when it is free.
+/// Returns the remaining ttl of the lock, or zero if it is free.
 async fn rest(manager: &LockManager, key: &str) -> Duration {
     let holder = manager.inspect(key).await.unwrap();
     holder.map_or(Duration::ZERO, |holder| holder.remaining())
 }
 
-/// Waits until the lock stays taken for the rest of [`MINIMUM`], and no longer.
-async fn taken_for_the_rest_only(manager: &LockManager, key: &str) {
-    let what = format!("the lock {key} stays taken for the rest of hold_at_least only");
+/// Waits until the remaining ttl is at most [`MINIMUM`]. The lock must stay held meanwhile.
+async fn until_ttl_is_minimum(manager: &LockManager, key: &str) {
+    let what = format!("the ttl of {key} is reduced to hold_at_least");
     eventually(&what, BELOW_DEFAULT_WAIT, async || {
         let rest = rest(manager, key).await;
-        assert!(!rest.is_zero(), "the lock {key} is free before its time");
+        assert!(!rest.is_zero(), "{key} was freed too early");
         rest <= MINIMUM
     })
     .await;
@@ -129,7 +126,7 @@ async fn hold_at_least_applies_to_guard_dropped_on_plain_thread() {
         let guard = request.acquire().await.unwrap();
         let dropped = std::thread::spawn(move || drop(guard)).join();
         assert!(dropped.is_ok(), "the drop panicked");
-        taken_for_the_rest_only(fixture.another_manager(), "job").await;
+        until_ttl_is_minimum(fixture.another_manager(), "job").await;
     })
     .await;
 }
@@ -140,7 +137,7 @@ fn hold_at_least_applies_to_guard_that_outlives_runtime() {
     let request = locks.lock("job").ttl(TTL).hold_at_least(MINIMUM);
     let guard = runtime().block_on(request.acquire()).unwrap();
     drop(guard);
-    runtime().block_on(taken_for_the_rest_only(&locks, "job"));
+    runtime().block_on(until_ttl_is_minimum(&locks, "job"));
 }
 
 #[tokio::test]
@@ -153,7 +150,7 @@ async fn hold_at_least_applies_on_runtime_without_timers() {
         };
         let output = soon("the body ends", tokio::task::spawn_blocking(bare)).await;
         assert_eq!(output.expect("it panicked").unwrap(), 1);
-        taken_for_the_rest_only(fixture.another_manager(), "job").await;
+        until_ttl_is_minimum(fixture.another_manager(), "job").await;
     })
     .await;
 }
@@ -170,8 +167,8 @@ async fn renewal_racing_release_does_not_prolong_hold_at_least() {
             let request = locks.lock(name(hold)).ttl(TTL).hold_at_least(MINIMUM);
             guards.push(request.renew_every(ms(1)).acquire().await.unwrap());
         }
-        // All are renewed together, every other millisecond; in each round they are released at
-        // another moment of that.
+        // All leases are renewed together every 2 ms. Each round releases them at a different point
+        // of that cycle.
         let (until, begun) = (Duration::from_micros(2000 + round * 100 % 2000), Instant::now());
         while begun.elapsed() < until {
             tokio::task::yield_now().await;
@@ -180,7 +177,7 @@ async fn renewal_racing_release_does_not_prolong_hold_at_least() {
             guard.release().await.unwrap();
         }
         for hold in 0..HOLDS {
-            taken_for_the_rest_only(&locks, &name(hold)).await;
+            until_ttl_is_minimum(&locks, &name(hold)).await;
         }
     }
 }
@@ -193,7 +190,7 @@ async fn hold_at_least_applies_after_drop_release_and_run() {
         request("release").acquire().await.unwrap().release().await.unwrap();
         assert_eq!(request("run").run(async { 5 }).await.unwrap(), 5);
         for key in ["drop", "release", "run"] {
-            taken_for_the_rest_only(fixture.another_manager(), key).await;
+            until_ttl_is_minimum(fixture.another_manager(), key).await;
             assert!(rest(fixture.another_manager(), key).await > MINIMUM / 2, "{key}");
         }
     })

@@ -42,7 +42,7 @@ async fn holders_lists_each_lock_with_prefix_once() {
         let listed = keys(fixture.another_manager(), "order:").await;
         let numbered = (0..1_234).map(|number| format!("order:{number:04}"));
         assert_eq!(listed, numbered.chain(["order:\\:?".to_owned()]).collect::<Vec<_>>());
-        // These characters have a meaning in the patterns of Redis.
+        // These characters are special in Redis glob patterns.
         for key in ["o*:1", "[o]:1", "order:\\:?"] {
             assert_eq!(keys(locks, key).await, [key]);
         }
@@ -66,14 +66,14 @@ async fn holder_reports_function_owner_and_start_time() {
     }
     each_backend(async |fixture| {
         let (locks, gate, before) = (fixture.manager(), Gate::default(), SystemTime::now());
-        let look = async {
+        let check = async {
             gate.entered().await;
             let [holder] = &holders(fixture.another_manager(), "").await[..] else {
                 panic!("one lock is held");
             };
             assert_eq!((holder.key().as_str(), holder.owner()), ("order:7", "one"));
             assert_eq!(holder.function(), "behaviour::holders::ship");
-            // Whole milliseconds are stored.
+            // The server stores whole milliseconds.
             let since = holder.since().unwrap() + ms(1);
             assert!(since >= before && since <= SystemTime::now() + ms(1), "{since:?}");
             assert_eq!((holder.fence(), holder.waiters()), (None, 0));
@@ -81,7 +81,7 @@ async fn holder_reports_function_owner_and_start_time() {
             assert_eq!((inspected.token(), inspected.since()), (holder.token(), holder.since()));
             gate.open();
         };
-        let (shipped, ()) = tokio::join!(ship(locks, 7, &gate), look);
+        let (shipped, ()) = tokio::join!(ship(locks, 7, &gate), check);
         shipped.unwrap();
     })
     .await;
@@ -180,7 +180,7 @@ async fn holder_start_time_excludes_wait() {
         })
         .await;
         let began = SystemTime::now();
-        // Longer than the longest time between two requests of a call that waits.
+        // A waiter polls more often than once a second, so it refreshes its start time meanwhile.
         eventually("a second has passed", TIMEOUT, async || {
             began.elapsed().unwrap() > ms(1_000)
         })
@@ -209,7 +209,7 @@ async fn holders_fails_after_shutdown() {
 async fn force_release_logs_operator_name_at_holder() {
     each_backend(async |fixture| {
         let traces = Traces::of_process();
-        // One loses its lease at a renewal, the other one finds out at its release.
+        // The first holder notices the loss when it renews, the second one when it releases.
         for (kind, renew) in [("renewed", true), ("released", false)] {
             let key = format!("forced {} {kind}", fixture.name());
             let lock = fixture.manager().lock(&*key).ttl(ms(6_000));

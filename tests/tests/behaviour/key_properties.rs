@@ -6,16 +6,16 @@ use lock_runtime::{Key, LockError, LockManager, distributed_lock};
 use lock_tests::common::runtime;
 use proptest::prelude::*;
 
-use crate::support::key_here;
+use crate::support::current_key;
 
 #[distributed_lock(key = "p:<a>:<b>/<c>|<d>#<e>", manager = locks)]
 async fn key_of(locks: &LockManager, a: &str, b: &str, c: &str, d: &str, e: &str) -> Result<String, LockError> {
-    Ok(key_here())
+    Ok(current_key())
 }
 
 #[distributed_lock(key = "<a>:<b>", manager = locks)]
 async fn key_of_two(locks: &LockManager, a: &str, b: &str) -> Result<String, LockError> {
-    Ok(key_here())
+    Ok(current_key())
 }
 
 fn key(values: &[String; 5]) -> String {
@@ -41,7 +41,7 @@ fn encoded(value: &str) -> String {
     encoded
 }
 
-/// The way back, from any key of [`key_of`].
+/// Recovers the values from a key that [`key_of`] produced.
 fn decoded(key: &str) -> Vec<String> {
     let values = key.strip_prefix("p:").unwrap();
     let decode = |value: &str| {
@@ -53,7 +53,7 @@ fn decoded(key: &str) -> Vec<String> {
     values.split([':', '/', '|', '#']).map(decode).collect()
 }
 
-/// Short texts, rich in what matters to the encoding, and now and then anything at all.
+/// Generates short strings of reserved characters, arbitrary strings, and numbers.
 fn value() -> impl Strategy<Value = String> {
     prop_oneof![
         "[ab%:/|#{}<> 23AF\u{0}\n\u{7f}\u{85}]{0,6}",
@@ -106,10 +106,7 @@ async fn distinct_short_values_never_produce_same_key() {
     for a in &texts {
         for b in &texts {
             let key = key_of_two(&locks, a, b).await.unwrap();
-            assert!(
-                keys.insert(key.clone()),
-                "{key} is made by two lists, one of them ({a:?}, {b:?})"
-            );
+            assert!(keys.insert(key.clone()), "({a:?}, {b:?}) collides at {key}");
         }
     }
     assert_eq!(keys.len(), texts.len() * texts.len());

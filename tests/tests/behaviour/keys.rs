@@ -6,7 +6,7 @@ use lock_runtime::{Key, LockError, LockManager, distributed_lock};
 use lock_tests::common::Count;
 use lock_tests::each_backend;
 
-use crate::support::{errors_under_every_policy, key_here};
+use crate::support::{current_key, errors_under_every_policy};
 
 const RAW: &str = "a b:c/d|e#f{g}%h<i>\u{e4}";
 
@@ -14,15 +14,15 @@ const RAW: &str = "a b:c/d|e#f{g}%h<i>\u{e4}";
 async fn key_expression_is_used_verbatim() {
     #[distributed_lock(key = name, manager = locks)]
     async fn by_str(locks: &LockManager, name: &str) -> Result<String, LockError> {
-        Ok(key_here())
+        Ok(current_key())
     }
     #[distributed_lock(key = name.to_uppercase(), manager = locks)]
     async fn by_string(locks: &LockManager, name: &str) -> Result<String, LockError> {
-        Ok(key_here())
+        Ok(current_key())
     }
     #[distributed_lock(key = Key::from(name), manager = locks)]
     async fn by_key(locks: &LockManager, name: &str) -> Result<String, LockError> {
-        Ok(key_here())
+        Ok(current_key())
     }
     let locks = LockManager::in_memory();
     assert_eq!(by_str(&locks, RAW).await.unwrap(), RAW);
@@ -98,10 +98,10 @@ fn assert_invalid(error: LockError) {
 async fn length_limit_counts_encoded_bytes() {
     #[distributed_lock(key = "k:<value>", manager = locks)]
     async fn of(locks: &LockManager, value: &str) -> Result<usize, LockError> {
-        Ok(key_here().len())
+        Ok(current_key().len())
     }
     let locks = LockManager::in_memory();
-    // 340 colons are 1,020 bytes as %3A, and with two more letters the key is full.
+    // 340 colons take 1,020 bytes as %3A; the prefix and two letters bring the key to the limit.
     let full = format!("{}ab", ":".repeat(340));
     assert_eq!(of(&locks, &full).await.unwrap(), 1024);
     assert_invalid(of(&locks, &format!("{full}c")).await.unwrap_err());
@@ -149,14 +149,8 @@ async fn overlong_key_error_truncates_key() {
     let error = Key::new("k".repeat(100_000)).unwrap_err();
     let text = error.to_string();
     assert!(text.len() < 2_000, "{} bytes of text", text.len());
-    assert!(
-        text.contains("1024") || text.contains("1,024"),
-        "it names the limit: {text}"
-    );
-    assert!(
-        text.contains("100000") || text.contains("100,000"),
-        "it names the length: {text}"
-    );
+    assert!(text.contains("1024") || text.contains("1,024"), "{text}");
+    assert!(text.contains("100000") || text.contains("100,000"), "{text}");
 }
 
 #[test]

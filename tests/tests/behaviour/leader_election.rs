@@ -163,7 +163,7 @@ impl Projection {
                 self.0.store(false, Ordering::SeqCst);
             }
         }
-        assert!(!self.leads.swap(true, Ordering::SeqCst), "{replica} is the second one");
+        assert!(!self.leads.swap(true, Ordering::SeqCst), "{replica} is a second leader");
         let _leads = Leads(Arc::clone(&self.leads));
         self.began.send((replica, lease.fence())).unwrap();
         pending().await
@@ -191,7 +191,7 @@ async fn shutdown_stops_lead_and_next_replica_takes_over() {
         let (name, fence) = within(BELOW_DEFAULT_WAIT, "a leader", led.recv()).await.unwrap();
         assert_eq!(name, "one");
         let second = replica(&two, "two", &projection);
-        // The grace is for bodies that end, and this one never does.
+        // The leader's work never ends, so the shutdown must not wait for the grace period.
         within(BELOW_DEFAULT_WAIT, "the shutdown", one.shutdown(LONG)).await;
         let ended = within(BELOW_DEFAULT_WAIT, "the end of the first", first).await.unwrap();
         assert!(matches!(ended, Err(LockError::ShutDown { .. })), "{ended:?}");
@@ -210,7 +210,7 @@ async fn lead_restarts_work_after_lost_lease() {
         let leading = replica(fixture.manager(), "one", &projection);
         let (_, fence) = within(BELOW_DEFAULT_WAIT, "a leader", led.recv()).await.unwrap();
         assert!(fixture.another_manager().force_release("projector").await.unwrap());
-        // The same replica: nobody else wants to lead.
+        // No other replica competes, so the same one leads again.
         let (_, next) = within(TIMEOUT * 3, "a new leader", led.recv()).await.unwrap();
         assert!(next > fence);
         leading.abort();

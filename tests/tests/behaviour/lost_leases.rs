@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, lease_here, ms, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, current_lease, held, ms, soon};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Log, LogOnDrop};
 
-/// Begins, says so, and never ends.
+/// Stops at the gate and never ends.
 #[distributed_lock(key = "job", ttl = "6s", renew = "2s", manager = locks)]
 async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockError> {
-    let _says = LogOnDrop(log.clone());
+    let _probe = LogOnDrop(log.clone());
     gate.pass().await;
-    log.say("went on");
+    log.push("went on");
     std::future::pending().await
 }
 
-/// Begins, continues when it is told to, and says what it then finds.
+/// Stops at the gate, then waits for the loss of its lease and returns the reason.
 #[distributed_lock(key = "job", ttl = "6s", renew = "2s", on_lost = "continue", manager = locks)]
-async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
-    let lease = lease_here();
+async fn continues(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
+    let lease = current_lease();
     assert!(lease.is_held());
     lease.ensure_held().unwrap();
     gate.pass().await;
@@ -31,18 +31,18 @@ async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError
     assert!(error.is_lost(), "{error:?}");
     assert_eq!(error.lost_reason(), Some(reason));
     assert_eq!(error.key().unwrap().as_str(), "job");
-    assert!(!lease_here().is_held(), "current() is the lost lease");
+    assert!(!current_lease().is_held(), "current() is the lost lease");
     Ok(reason)
 }
 
-/// What makes the holder lose its lease.
-async fn take_it_away(fixture: &Fixture) {
+/// Makes the holder lose its lease.
+async fn force_release(fixture: &Fixture) {
     assert!(fixture.another_manager().force_release("job").await.unwrap());
 }
 
-async fn take_it_over(fixture: &Fixture) -> lock_runtime::LockGuard {
+async fn take_over(fixture: &Fixture) -> lock_runtime::LockGuard {
     let next = fixture.another_manager().lock("job").wait(BELOW_DEFAULT_WAIT);
-    let (next, ()) = tokio::join!(next.acquire(), take_it_away(fixture));
+    let (next, ()) = tokio::join!(next.acquire(), force_release(fixture));
     next.unwrap()
 }
 
@@ -52,7 +52,7 @@ async fn deleted_lock_drops_body_and_is_not_recreated() {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
         gate.entered().await;
-        take_it_away(&fixture).await;
+        force_release(&fixture).await;
         let error = soon("the loss is noticed", call).await.unwrap().unwrap_err();
         assert!(error.is_lost(), "{error:?}");
         assert!(matches!(error, LockError::Lost { .. }), "{error:?}");
@@ -70,7 +70,7 @@ async fn taken_lock_drops_body_and_keeps_new_holder() {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
         gate.entered().await;
-        let next = take_it_over(&fixture).await;
+        let next = take_over(&fixture).await;
         let error = soon("the loss is noticed", call).await.unwrap().unwrap_err();
         assert_eq!(error.lost_reason(), Some(LostReason::Taken));
         assert_eq!(log.lines(), ["dropped"]);
@@ -84,9 +84,9 @@ async fn body_that_yields_after_expiry_is_not_polled_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn blocks(locks: &LockManager, log: &Log) -> Result<(), LockError> {
         std::thread::sleep(ms(1100));
-        // Ready to be polled immediately, at a moment when the lease is over.
+        // The body is ready again at once, but its lease has expired.
         tokio::task::yield_now().await;
-        log.say("polled after the loss");
+        log.push("polled after the loss");
         Ok(())
     }
     let locks = LockManager::in_memory();
@@ -101,7 +101,7 @@ async fn body_woken_after_expiry_is_not_polled_again() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn waits(locks: &LockManager, gate: &Gate, log: &Log) -> Result<(), LockError> {
         gate.pass().await;
-        log.say("polled after the loss");
+        log.push("polled after the loss");
         Ok(())
     }
     let locks = LockManager::in_memory();
@@ -133,7 +133,7 @@ async fn body_that_finishes_after_expiry_returns_lost() {
 async fn lost_lease_cancels_busy_looping_body() {
     #[distributed_lock(key = "job", ttl = "400ms", renew = false, manager = locks)]
     async fn busy(locks: &LockManager, log: &Log) -> Result<(), LockError> {
-        let _says = LogOnDrop(log.clone());
+        let _probe = LogOnDrop(log.clone());
         loop {
             tokio::task::yield_now().await;
         }
@@ -174,9 +174,9 @@ async fn retry_policy_does_not_rerun_lost_body() {
 async fn continuing_body_observes_missing_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
-    let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
+    let call = spawn(continues(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
-    take_it_away(&fixture).await;
+    force_release(&fixture).await;
     gate.open();
     assert_eq!(soon("the body ends", call).await.unwrap().unwrap(), LostReason::Missing);
 }
@@ -185,15 +185,12 @@ async fn continuing_body_observes_missing_lock() {
 async fn continuing_body_observes_taken_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
-    let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
+    let call = spawn(continues(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
-    let next = take_it_over(&fixture).await;
+    let next = take_over(&fixture).await;
     gate.open();
     assert_eq!(soon("the body ends", call).await.unwrap().unwrap(), LostReason::Taken);
-    assert!(
-        held(fixture.manager(), "job").await,
-        "the next holder's lock was deleted"
-    );
+    assert!(held(fixture.manager(), "job").await, "the new lock was deleted");
     next.release().await.unwrap();
 }
 
@@ -201,11 +198,11 @@ async fn continuing_body_observes_taken_lock() {
 async fn continuing_body_returns_output_after_expiry_and_max_hold() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, on_lost = "continue", manager = locks)]
     async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
-        Ok(lease_here().lost().await)
+        Ok(current_lease().lost().await)
     }
     #[distributed_lock(key = "job", ttl = "3s", renew = "200ms", max_hold = "3200ms", on_lost = "continue", manager = locks)]
     async fn held_too_long(locks: &LockManager) -> Result<LostReason, LockError> {
-        Ok(lease_here().lost().await)
+        Ok(current_lease().lost().await)
     }
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
@@ -222,7 +219,7 @@ async fn lost_future_is_pending_until_lease_is_lost() {
         let mut lost = std::pin::pin!(lease.lost());
         let waits = tokio::time::timeout(ms(500), lost.as_mut()).await;
         assert!(waits.is_err(), "{waits:?}");
-        take_it_away(&fixture).await;
+        force_release(&fixture).await;
         assert_eq!(soon("the loss is noticed", lost).await, LostReason::Missing);
         assert_eq!(soon("a lost lease stays lost", lease.lost()).await, LostReason::Missing);
     })
@@ -240,7 +237,7 @@ async fn every_lease_clone_observes_loss() {
             spawn(async move { lease.lost().await })
         })
         .collect();
-    take_it_away(&fixture).await;
+    force_release(&fixture).await;
     for watcher in watchers {
         assert_eq!(soon("the loss is noticed", watcher).await.unwrap(), LostReason::Missing);
     }

@@ -1,14 +1,13 @@
-//! The public guarantees of the library, tested on every backend.
+//! The public guarantees of the library, tested through its public API.
 //!
-//! The tests are written from the outside: they know the public names, what the documentation says
-//! about them and, in `redis_layout`, what other clients of the same server see. A test is named as
-//! the sentence that it holds the library to.
+//! This suite must stay fast. Tests that inject faults, use proxies or wait for seconds belong in
+//! the `faults` suite.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test that cannot go on fails, and says why"
+    reason = "a test that cannot continue fails with a message"
 )]
 
 mod compensation;

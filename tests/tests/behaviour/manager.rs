@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
-use lock_tests::common::{held, lease_here, ms, runtime};
+use lock_tests::common::{current_lease, held, ms, runtime};
 use lock_tests::process::{Owned, command};
 use lock_tests::{Fixture, TIMEOUT, each_backend, eventually_blocking};
 
-use crate::support::key_here;
+use crate::support::current_key;
 
-/// Runs a test's body in a process of its own, because what is installed stays installed.
+/// Runs `body` in a child process, because `install` cannot be undone.
 ///
-/// The process is this test binary, told to run this one test alone.
+/// The child is this test binary, filtered to the one test named `test`.
 pub(crate) fn in_its_own_process(test: &str, body: impl AsyncFnOnce()) {
     const CHILD: &str = "LOCK_BEHAVIOUR_CHILD";
     if std::env::var_os(CHILD).is_some() {
@@ -36,7 +36,7 @@ pub(crate) fn in_its_own_process(test: &str, body: impl AsyncFnOnce()) {
 
 #[distributed_lock(key = "job:<id>")]
 async fn on_the_installed(id: u64) -> Result<String, LockError> {
-    Ok(key_here())
+    Ok(current_key())
 }
 
 #[distributed_lock(key = "job:<id>", on_conflict = "skip")]
@@ -52,8 +52,8 @@ fn call_without_manager_returns_no_manager() {
         assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
         assert!(!error.is_conflict() && !error.is_unavailable(), "{error:?}");
         let text = error.to_string();
-        assert!(text.contains("install"), "it says what to do: {text}");
-        assert!(text.contains("job:7"), "it names the key: {text}");
+        assert!(text.contains("install"), "{text}");
+        assert!(text.contains("job:7"), "{text}");
         let error = skips_on_the_installed(7).await.unwrap_err();
         assert!(matches!(error, LockError::NoManager { .. }), "{error:?}");
     });
@@ -120,24 +120,24 @@ async fn manager_option_accepts_fields_methods_and_references() {
         }
         #[distributed_lock(key = "job", manager = self.locks)]
         async fn by_field(&self) -> Result<Fence, LockError> {
-            Ok(lease_here().fence())
+            Ok(current_lease().fence())
         }
         #[distributed_lock(key = "job", manager = self.locks())]
         async fn by_method(&self) -> Result<Fence, LockError> {
-            Ok(lease_here().fence())
+            Ok(current_lease().fence())
         }
         #[distributed_lock(key = "job", manager = &self.locks)]
         async fn by_reference(&self) -> Result<Fence, LockError> {
-            Ok(lease_here().fence())
+            Ok(current_lease().fence())
         }
         #[distributed_lock(key = "job", manager = self)]
         async fn by_as_ref(&self) -> Result<Fence, LockError> {
-            Ok(lease_here().fence())
+            Ok(current_lease().fence())
         }
     }
     #[distributed_lock(key = "job", manager = shop.clone())]
     async fn by_arc(shop: std::sync::Arc<LockManager>) -> Result<Fence, LockError> {
-        Ok(lease_here().fence())
+        Ok(current_lease().fence())
     }
     let locks = LockManager::in_memory();
     let shop = Shop { locks: locks.clone() };
@@ -184,10 +184,7 @@ async fn namespaces_separate_locks() {
         assert!(held(&same, "job").await);
         assert!(!held(fixture.manager(), "job").await);
         assert!(!held(&none, "job").await);
-        assert!(
-            held(&none, "shop:job").await,
-            "the namespace is put in front, and that is all"
-        );
+        assert!(held(&none, "shop:job").await, "the namespace is a plain prefix");
     })
     .await;
 }
@@ -219,7 +216,7 @@ async fn builder_rejects_out_of_range_default_ttl() {
     for ttl in [Duration::ZERO, ms(99), Duration::MAX] {
         let error = fixture.builder().default_ttl(ttl).connect().await.unwrap_err();
         assert!(matches!(error, LockError::InvalidOption { .. }), "{ttl:?}: {error:?}");
-        assert!(error.to_string().contains("ttl"), "it names the option: {error}");
+        assert!(error.to_string().contains("ttl"), "{error}");
     }
 }
 

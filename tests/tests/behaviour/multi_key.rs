@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use lock_runtime::{Key, Lease, LockError, LockManager, LockRequest, LostReason, current, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, held, lease_here, ms, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, current_lease, held, ms, soon};
 use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, until_waited_for};
 
 /// A request that waits, and is woken only by a notification.
@@ -77,7 +77,7 @@ async fn opposite_key_orders_do_not_deadlock() {
         }
         tokio::time::timeout(TIMEOUT * 2, transfers.join_all())
             .await
-            .expect("no call waits for ever");
+            .expect("the calls do not deadlock");
         assert_eq!(balances.iter().map(|balance| *balance.lock().unwrap()).sum::<i64>(), 0);
     })
     .await;
@@ -93,7 +93,7 @@ async fn waiters_for_overlapping_pairs_do_not_livelock() {
                 two.lock("b").acquire().await.unwrap(),
                 two.lock("c").acquire().await.unwrap(),
             ];
-            // Each waits in the queue of another lock.
+            // Each call waits in the queue of a different lock.
             let calls = [["a", "b"], ["b", "c"], ["c", "a"], ["b", "a"]].map(|keys| {
                 let request = both(one, keys);
                 spawn(async move { request.acquire().await.unwrap().release().await.unwrap() })
@@ -203,13 +203,13 @@ async fn separators_in_keys_do_not_mix_up_waiters() {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let lists: [&[&str]; 4] = [&["a", "b\nlock:c"], &["a", "b", "c"], &["a", "b 1 c"], &["a", "b c"]];
         let holder = two.lock("a").acquire().await.unwrap();
-        let calls = lists.map(|keys| {
-            let request = one.lock_all(keys.iter().copied()).wait(TIMEOUT * 2);
-            spawn(
-                request
-                    .run(async move { assert!(lease_here().keys().iter().map(Key::as_str).eq(keys.iter().copied())) }),
-            )
-        });
+        let calls =
+            lists.map(|keys| {
+                let request = one.lock_all(keys.iter().copied()).wait(TIMEOUT * 2);
+                spawn(request.run(async move {
+                    assert!(current_lease().keys().iter().map(Key::as_str).eq(keys.iter().copied()))
+                }))
+            });
         let waiters = async || two.inspect("a").await.unwrap().unwrap().waiters();
         eventually("all wait", BELOW_DEFAULT_WAIT, async || waiters().await >= 4).await;
         holder.release().await.unwrap();
@@ -228,7 +228,7 @@ async fn fail(locks: &LockManager, keys: &[&str]) -> Result<Option<Lease>, LockE
 
 #[distributed_lock(keys = keys, manager = locks, on_conflict = "retry", wait = TIMEOUT)]
 async fn retry(locks: &LockManager, keys: Vec<String>) -> Result<usize, LockError> {
-    Ok(lease_here().keys().len())
+    Ok(current_lease().keys().len())
 }
 
 #[distributed_lock(keys = keys, manager = locks, on_conflict = "skip", hold_at_least = LONG)]
@@ -238,7 +238,7 @@ async fn skip(locks: &LockManager, keys: &[&str]) -> Result<Option<()>, LockErro
 
 #[distributed_lock(keys = keys, manager = locks, reentrant)]
 async fn reenter(locks: &LockManager, keys: &[&str]) -> Result<Lease, LockError> {
-    Ok(lease_here())
+    Ok(current_lease())
 }
 
 #[distributed_lock(keys = keys, manager = locks, shared)]
@@ -341,7 +341,7 @@ async fn shared_reentrant_and_hold_at_least_apply_to_every_key() {
         read(one, &["r:1", "r:2"]).await.unwrap();
 
         let nested = async {
-            assert_eq!(reenter(one, &["b"]).await.unwrap().fence(), lease_here().fence());
+            assert_eq!(reenter(one, &["b"]).await.unwrap().fence(), current_lease().fence());
             assert!(reenter(one, &["b", "c"]).await.unwrap_err().is_reentered());
             assert!(fail(one, &["b"]).await.unwrap_err().is_reentered());
         };

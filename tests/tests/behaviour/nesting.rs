@@ -4,10 +4,10 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lock_runtime::{Fence, LockError, LockManager, current, distributed_lock};
-use lock_tests::common::{lease_here, ms, soon};
+use lock_tests::common::{current_lease, ms, soon};
 use lock_tests::{Fixture, each_backend, spawn};
 
-use crate::support::key_here;
+use crate::support::current_key;
 
 /// Yields often enough for every other branch to be polled in between.
 async fn yield_often() {
@@ -20,16 +20,16 @@ async fn yield_often() {
 #[distributed_lock(key = "job", reentrant, manager = locks)]
 async fn joins(locks: &LockManager) -> Result<Fence, LockError> {
     yield_often().await;
-    Ok(lease_here().fence())
+    Ok(current_lease().fence())
 }
 
-/// Would join a hold that surrounds it, and otherwise waits for its turn.
+/// Reenters an enclosing lock if there is one; otherwise it waits for the lock.
 #[distributed_lock(key = "job", reentrant, on_conflict = "retry", wait = "60s", manager = locks)]
 async fn alone(locks: &LockManager, inside: &AtomicU32) -> Result<Fence, LockError> {
     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two bodies at once");
     yield_often().await;
     inside.fetch_sub(1, Ordering::SeqCst);
-    Ok(lease_here().fence())
+    Ok(current_lease().fence())
 }
 
 #[distributed_lock(key = "job", manager = locks)]
@@ -46,10 +46,7 @@ async fn joined_branches_do_not_reenter_each_other() {
         let (a, b, c) = soon("all end", async { tokio::join!(call(), call(), call()) }).await;
         let mut fences = [a.unwrap(), b.unwrap(), c.unwrap()];
         fences.sort();
-        assert!(
-            fences[0] < fences[1] && fences[1] < fences[2],
-            "each has a hold of its own: {fences:?}"
-        );
+        assert!(fences[0] < fences[1] && fences[1] < fences[2], "{fences:?}");
     })
     .await;
 }
@@ -59,7 +56,7 @@ async fn sibling_branch_gets_conflict_instead_of_reentered() {
     each_backend(async |fixture| {
         let (a, b) = tokio::join!(fails(fixture.manager()), fails(fixture.manager()));
         let errors: Vec<_> = [a, b].into_iter().filter_map(Result::err).collect();
-        assert_eq!(errors.len(), 1, "one of two gets the lock: {errors:?}");
+        assert_eq!(errors.len(), 1, "{errors:?}");
         assert!(errors[0].is_conflict(), "{:?}", errors[0]);
     })
     .await;
@@ -70,9 +67,9 @@ async fn branches_inside_body_reenter_its_lock() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         let (a, b) = tokio::join!(joins(locks), joins(locks));
-        assert_eq!(a?, lease_here().fence());
-        assert_eq!(b?, lease_here().fence());
-        assert!(lease_here().is_held());
+        assert_eq!(a?, current_lease().fence());
+        assert_eq!(b?, current_lease().fence());
+        assert!(current_lease().is_held());
         Ok(())
     }
     let locks = LockManager::in_memory();
@@ -113,8 +110,8 @@ async fn branch_beside_body_has_no_current_lease() {
 async fn spawned_task_is_not_nested() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
-        let stranger = spawn(async move { (current().is_some(), joins(&locks).await) });
-        let (surrounded, refused) = stranger.await.unwrap();
+        let other = spawn(async move { (current().is_some(), joins(&locks).await) });
+        let (surrounded, refused) = other.await.unwrap();
         assert!(!surrounded, "current() is Some in a spawned task");
         assert!(refused.unwrap_err().is_conflict());
         Ok(())
@@ -128,8 +125,8 @@ async fn spawned_task_is_not_nested_on_multi_thread_runtime() {
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         for _ in 0..20 {
             let locks = locks.clone();
-            let stranger = spawn(async move { (current().is_some(), joins(&locks).await) });
-            let (surrounded, refused) = stranger.await.unwrap();
+            let other = spawn(async move { (current().is_some(), joins(&locks).await) });
+            let (surrounded, refused) = other.await.unwrap();
             assert!(!surrounded, "current() is Some in a spawned task");
             assert!(refused.unwrap_err().is_conflict());
         }
@@ -144,9 +141,9 @@ async fn local_set_task_polled_by_body_is_not_nested() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         let set = tokio::task::LocalSet::new();
-        let stranger = set.spawn_local(async move { (current().is_some(), joins(&locks).await) });
+        let other = set.spawn_local(async move { (current().is_some(), joins(&locks).await) });
         // The set's tasks are polled inside the poll of this body, on the same thread.
-        let (surrounded, refused) = set.run_until(stranger).await.unwrap();
+        let (surrounded, refused) = set.run_until(other).await.unwrap();
         assert!(!surrounded, "current() is Some in a task of a LocalSet");
         assert!(refused.unwrap_err().is_conflict());
         Ok(())
@@ -161,13 +158,13 @@ async fn local_set_task_tracks_its_own_nesting() {
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         let set = tokio::task::LocalSet::new();
         let task = set.spawn_local(async move {
-            let body = async { (lease_here().key().to_string(), joins(&locks).await) };
+            let body = async { (current_lease().key().to_string(), joins(&locks).await) };
             locks.lock("job").run(body).await
         });
         let (key, fence) = set.run_until(task).await.unwrap()?;
         assert_eq!(key, "job");
         fence.unwrap();
-        assert_eq!(key_here(), "outer job");
+        assert_eq!(current_key(), "outer job");
         Ok(())
     }
     let locks = LockManager::in_memory();
@@ -192,7 +189,7 @@ async fn blocking_task_and_thread_have_no_current_lease() {
 async fn reentrant_call_conflicts_with_guard_of_same_task() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").acquire().await.unwrap();
-    // A guard surrounds nothing: the caller of the next line is as strange as any other.
+    // A guard has no body, so later calls of the same task are not nested in it.
     assert!(joins(&locks).await.unwrap_err().is_conflict());
     guard.release().await.unwrap();
 }

@@ -50,7 +50,7 @@ async fn error_panic_and_cancellation_are_not_cached() {
             let inside = gate.clone();
             let failing = spawn(async move {
                 let body = async {
-                    inside.entered_and_open();
+                    inside.signal();
                     end(how).await
                 };
                 locks.lock(KEY).run_once(DAY, body).await
@@ -77,7 +77,7 @@ async fn result_after_lost_lease_is_not_cached() {
             two.force_release(KEY).await.unwrap();
             Ok::<u32, BodyError>(1)
         };
-        // The call has its result all the same, unless the loss was noticed before.
+        // The call returns either its result or `Lost`, depending on when it notices the loss.
         drop(one.lock(KEY).run_once(DAY, body).await);
         let ran = Count::default();
         job(two, &ran).await.unwrap().unwrap();
@@ -225,7 +225,7 @@ async fn charge(locks: &LockManager) -> Result<String, LockError> {
 
 #[distributed_lock(key = "order", on_conflict = "skip", once = "1h", manager = locks)]
 async fn refund(locks: &LockManager) -> Result<Option<String>, LockError> {
-    panic!("the result of another function is no permission to run");
+    panic!("the body ran despite a cached result");
 }
 
 #[distributed_lock(key = "order", once = "1h", formerly = "behaviour::once::charge", manager = locks)]
@@ -303,8 +303,8 @@ async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) 
     second.await.map(Result::unwrap)
 }
 
-/// By `Debug`, because NaN is not equal to itself.
-async fn assert_comes_back<T: Serialize + DeserializeOwned + Debug>(locks: &LockManager, value: T) {
+/// Compares the `Debug` output, because NaN is not equal to itself.
+async fn assert_round_trips<T: Serialize + DeserializeOwned + Debug>(locks: &LockManager, value: T) {
     let expected = format!("{value:?}");
     assert_eq!(format!("{:?}", cached(locks, value).await.expect(&expected)), expected);
 }
@@ -338,17 +338,17 @@ fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<S
 async fn cached_values_round_trip_unchanged() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
-        assert_comes_back(locks, Some(())).await;
-        assert_comes_back(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
-        assert_comes_back(locks, (f64::NAN, Some(f32::INFINITY), f64::NEG_INFINITY, -0.0, 0.1_f32)).await;
-        assert_comes_back(locks, HashMap::from([((1, "a\0\u{1}".to_owned()), u128::MAX)])).await;
-        assert_comes_back(locks, (u128::MAX, i128::MIN)).await;
-        assert_comes_back(locks, Some(json!(null))).await;
-        assert_comes_back(locks, json!({"$ron": "Some(1)"})).await;
-        assert_comes_back(locks, Patch { name: Some(None) }).await;
+        assert_round_trips(locks, Some(())).await;
+        assert_round_trips(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
+        assert_round_trips(locks, (f64::NAN, Some(f32::INFINITY), f64::NEG_INFINITY, -0.0, 0.1_f32)).await;
+        assert_round_trips(locks, HashMap::from([((1, "a\0\u{1}".to_owned()), u128::MAX)])).await;
+        assert_round_trips(locks, (u128::MAX, i128::MIN)).await;
+        assert_round_trips(locks, Some(json!(null))).await;
+        assert_round_trips(locks, json!({"$ron": "Some(1)"})).await;
+        assert_round_trips(locks, Patch { name: Some(None) }).await;
         let rest = BTreeMap::from([("more".to_owned(), json!([null, 1.5]))]);
         let (id, note) = (Id(7), None);
-        assert_comes_back(locks, Event::Paid { id, note, rest }).await;
+        assert_round_trips(locks, Event::Paid { id, note, rest }).await;
     })
     .await;
 }
@@ -397,15 +397,15 @@ async fn non_json_values_round_trip_inside_nested_types() {
         status: all(),
         note: Some(None),
         seats: [((1, 2), Some(())), ((1, 3), None)].into(),
-        // The second becomes another number if its shortest text is read as an `f64` first.
+        // The second number changes if it is parsed as an `f64` and then narrowed.
         rows: [(1, f32::NAN), (2, 7.038531e-26)].into(),
     };
-    assert_comes_back(locks, change).await;
-    assert_comes_back(locks, (Ids::One(Id(7)), all(), f64::NAN)).await;
+    assert_round_trips(locks, change).await;
+    assert_round_trips(locks, (Ids::One(Id(7)), all(), f64::NAN)).await;
     let name = Some(Some("a".into()));
-    assert_comes_back(locks, (Patch { name }, f64::NAN)).await;
-    assert_comes_back(locks, (json!({"a": [1.0, 1e300, null, {}, []]}), i128::MIN, f64::NAN)).await;
-    assert_comes_back(
+    assert_round_trips(locks, (Patch { name }, f64::NAN)).await;
+    assert_round_trips(locks, (json!({"a": [1.0, 1e300, null, {}, []]}), i128::MIN, f64::NAN)).await;
+    assert_round_trips(
         locks,
         (to_raw_value(&[1]).unwrap(), CString::new("a").unwrap(), f64::NAN),
     )
@@ -417,8 +417,8 @@ struct Report {
     #[serde(skip_deserializing)]
     draft: Option<u8>,
     pages: f64,
-    /// JSON's keys are texts, which serde cannot read as numbers here. It would take that for
-    /// `None`.
+    /// JSON keys are strings, which serde cannot parse as numbers in a flattened field. It would
+    /// silently return `None`.
     #[serde(flatten)]
     index: Option<Index>,
 }
@@ -486,7 +486,7 @@ impl Serialize for Unstorable {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Fails => Err(serde::ser::Error::custom("it is secret")),
-            Self::Panics => panic!("the test wants it"),
+            Self::Panics => panic!("this code panics on purpose"),
         }
     }
 }

@@ -118,7 +118,7 @@ async fn inspect_does_not_extend_ttl() {
         let lock = fixture.manager().lock("job").ttl(ms(400)).never_renew();
         let guard = lock.acquire().await.unwrap();
         while guard.lease().is_held() {
-            // Were it to touch the time to live, this would never end.
+            // If `inspect` reset the ttl, the lock would not be free after this loop.
             let _ = fixture.another_manager().inspect("job").await.unwrap();
         }
         free_soon(fixture.another_manager(), "job").await;

@@ -6,25 +6,24 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{drift, held, lease_here};
+use lock_tests::common::{current_lease, drift, held};
 use lock_tests::spawn;
 use tokio::time::{Instant, advance, sleep};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
-/// How far off a moment of virtual time may be: timers have a resolution of one millisecond, and
-/// some stand behind others.
+/// The tolerance for virtual time: timers have a resolution of 1 ms, and some run in sequence.
 const CLOSE: Duration = SECOND;
 
-/// A hold of an hour that nobody renews.
+/// Acquires a lease of one hour that is never renewed.
 async fn an_hour(locks: &LockManager) -> LockGuard {
     locks.lock("job").ttl(HOUR).never_renew().acquire().await.unwrap()
 }
 
 fn assert_at(begun: Instant, expected: Duration) {
     let elapsed = begun.elapsed();
-    assert!(elapsed >= expected, "only after {elapsed:?}, not {expected:?}");
-    assert!(elapsed <= expected + CLOSE, "only after {elapsed:?}, not {expected:?}");
+    assert!(elapsed >= expected, "after {elapsed:?}, expected {expected:?}");
+    assert!(elapsed <= expected + CLOSE, "after {elapsed:?}, expected {expected:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +64,7 @@ async fn lease_is_renewed_throughout_virtual_day() {
     #[distributed_lock(key = "job", ttl = "1m", manager = locks)]
     async fn day(locks: &LockManager) -> Result<bool, LockError> {
         sleep(24 * HOUR).await;
-        Ok(lease_here().is_held())
+        Ok(current_lease().is_held())
     }
     assert!(day(&LockManager::in_memory()).await.unwrap());
 }
@@ -82,7 +81,7 @@ async fn default_renewal_interval_is_one_third_of_ttl() {
         renewals += u32::from(now > before);
         before = now;
     }
-    // Five minutes are thirty times ten seconds; each may come a little early or late.
+    // Five minutes contain 30 intervals of 10 s, and each interval has some jitter.
     assert!((25..=36).contains(&renewals), "{renewals} renewals");
 }
 

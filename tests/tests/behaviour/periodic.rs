@@ -80,7 +80,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         // The future is dropped as soon as its run has returned, before the success is recorded.
         let gate = Gate::default();
         let first = locks.lock("sweep").every(DECADES, |tick| {
-            gate.entered_and_open();
+            gate.signal();
             succeed(tick)
         });
         tokio::select! {
@@ -89,7 +89,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         }
         free_soon(locks, "sweep").await;
 
-        // Another job of the same manager shows that the second replica had time to run.
+        // A second job serves as a clock: after three of its runs, the replica has had time to run.
         let (other, runs) = (fixture.another_manager(), Count::default());
         let second = successes.replica(other, DECADES, Duration::ZERO);
         let count = runs.clone();
@@ -120,11 +120,11 @@ async fn backoff_is_shared_by_all_replicas() {
             async { Err("no space left") }
         }));
     }
-    // After 0, 1, 3, 7, 15 and 31 s.
+    // The attempts start after 0, 1, 3, 7, 15 and 31 s.
     sleep(MINUTE).await;
     assert_eq!(runs.get(), 6);
     assert!(!held(&locks, "sweep").await);
-    // The thirteenth is due after 4,095 s, and then one each hour.
+    // The thirteenth attempt is due after 4,095 s; from then on there is one per hour.
     sleep(MINUTE * 24 * 60).await;
     assert_eq!(runs.get(), 13 + 22);
 }

@@ -1,4 +1,4 @@
-//! What `"fail"` and `"skip"` do when somebody else holds the lock. For `"retry"` see `waiting`.
+//! The `"fail"` and `"skip"` policies. `waiting` tests `"retry"`.
 
 use std::time::Instant;
 

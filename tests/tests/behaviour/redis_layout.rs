@@ -1,4 +1,4 @@
-//! What other clients of the same server see.
+//! The keys, values and commands that other clients of a Redis server can observe.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, can_acquire, lease_here, ms};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, can_acquire, current_lease, ms};
 use lock_tests::{Fixture, RedisServer, eventually, eventually_blocking};
 
-/// More helper keys than this are not "bounded, however many different locks there are".
+/// The maximum number of helper keys, regardless of the number of locks.
 const HELPERS: usize = 4;
 
-/// What a server does for others than this harness, as MONITOR shows it.
+/// Records the library's commands with MONITOR.
 pub(crate) struct Commands<'a> {
     server: &'a RedisServer,
     lines: Arc<Mutex<Vec<String>>>,
@@ -25,7 +25,7 @@ impl<'a> Commands<'a> {
         stream.write_all(b"MONITOR\r\n").unwrap();
         let lines = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&lines);
-        // Ends with the server.
+        // The thread ends when the server closes the connection.
         std::thread::spawn(move || {
             for line in BufReader::new(stream).lines() {
                 let Ok(line) = line else { return };
@@ -38,7 +38,7 @@ impl<'a> Commands<'a> {
         Commands { server, lines }
     }
 
-    /// Forgets what was sent until now.
+    /// Discards the commands recorded so far.
     pub(crate) fn forget(&self) {
         self.seen();
     }
@@ -49,7 +49,7 @@ impl<'a> Commands<'a> {
         sent.map(|sent| sent.name).collect()
     }
 
-    /// What was done since the last call.
+    /// Returns the commands that the server ran since the last call.
     fn take(&self) -> Vec<Sent> {
         static MARKS: AtomicU32 = AtomicU32::new(0);
         let mark = format!("mark-{}.", MARKS.fetch_add(1, Ordering::Relaxed));
@@ -67,15 +67,15 @@ impl<'a> Commands<'a> {
     }
 }
 
-/// A command that a server did.
+/// A command that the server ran.
 struct Sent {
     name: String,
-    /// Otherwise a script called it.
+    /// False if a script issued the command.
     by_client: bool,
 }
 
 impl Sent {
-    /// From a line of MONITOR: time [database client] "command" "argument" …
+    /// Parses a line of MONITOR: time [database client] "command" "argument" …
     fn read(line: &str) -> Option<Sent> {
         let (from, command) = line.split_once("] \"")?;
         let name = command.split('"').next()?.to_lowercase();
@@ -136,7 +136,7 @@ async fn value_is_constant_across_renewal_and_reentry() {
     #[distributed_lock(key = "job", ttl = "5s", renew = "50ms", reentrant, manager = locks)]
     async fn job(locks: &LockManager, server: &RedisServer, levels: u8) -> Result<String, LockError> {
         let value = server.get("lock:job").unwrap();
-        let (lease, mut before) = (lease_here(), Duration::MAX);
+        let (lease, mut before) = (current_lease(), Duration::MAX);
         eventually("a renewal", BELOW_DEFAULT_WAIT, async || {
             let renewed = lease.remaining() > before;
             before = lease.remaining();

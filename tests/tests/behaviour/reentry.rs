@@ -1,7 +1,7 @@
 //! A nested call for a key that the surrounding body already holds.
 
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
-use lock_tests::common::{Count, free_soon, held, lease_here, ms, soon};
+use lock_tests::common::{Count, current_lease, free_soon, held, ms, soon};
 use lock_tests::{Fixture, each_backend};
 
 use crate::redis_layout::Commands;
@@ -15,13 +15,13 @@ async fn fails(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
 
 #[distributed_lock(key = "job", reentrant, manager = locks)]
 async fn joins(locks: &LockManager) -> Result<Fence, LockError> {
-    Ok(lease_here().fence())
+    Ok(current_lease().fence())
 }
 
 fn assert_reentered(error: &LockError) {
     assert!(error.is_reentered(), "{error:?}");
     assert!(matches!(error, LockError::Reentered { .. }), "{error:?}");
-    // `#[cached]` and `#[server]` make two functions of one, both with the attribute.
+    // Macros such as `#[cached]` and `#[server]` duplicate the function with its attribute.
     assert!(error.to_string().contains("has copied the function"), "{error}");
     assert!(
         !error.is_conflict() && !error.is_unavailable() && !error.is_lost(),
@@ -36,9 +36,9 @@ async fn nested_request_returns_reentered() {
     let locks = fixture.manager();
     let body = async {
         let nested = || locks.lock("job").wait(ms(60_000));
-        assert_reentered(&soon("a refusal", nested().acquire()).await.unwrap_err());
-        assert_reentered(&soon("a refusal", nested().try_acquire()).await.unwrap_err());
-        assert_reentered(&soon("a refusal", nested().run(async {})).await.unwrap_err());
+        assert_reentered(&soon("an error", nested().acquire()).await.unwrap_err());
+        assert_reentered(&soon("an error", nested().try_acquire()).await.unwrap_err());
+        assert_reentered(&soon("an error", nested().run(async {})).await.unwrap_err());
     };
     locks.lock("job").run(body).await.unwrap();
 }
@@ -48,7 +48,7 @@ async fn rejected_nested_call_keeps_outer_lease() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         fails(locks, &Count::default()).await.unwrap_err();
-        assert!(lease_here().is_held());
+        assert!(current_lease().is_held());
         assert!(held(others, "job").await);
         Ok(())
     }
@@ -89,7 +89,7 @@ async fn same_key_in_another_namespace_is_not_reentry() {
 async fn reentrant_call_shares_outer_fencing_token() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(Fence, Fence), LockError> {
-        Ok((lease_here().fence(), joins(locks).await?))
+        Ok((current_lease().fence(), joins(locks).await?))
     }
     each_backend(async |fixture| {
         let (outer_fence, inner_fence) = outer(fixture.manager()).await.unwrap();
@@ -102,7 +102,7 @@ async fn reentrant_call_shares_outer_fencing_token() {
 async fn reentrant_function_can_recurse() {
     #[distributed_lock(key = "job", reentrant, manager = locks)]
     async fn down(locks: &LockManager, levels: u32) -> Result<Vec<Fence>, LockError> {
-        let mut fences = vec![lease_here().fence()];
+        let mut fences = vec![current_lease().fence()];
         if levels > 0 {
             fences.extend(Box::pin(down(locks, levels - 1)).await?);
         }
@@ -128,7 +128,7 @@ async fn only_outermost_call_releases() {
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         for _ in 0..3 {
             joins(locks).await?;
-            assert!(lease_here().is_held());
+            assert!(current_lease().is_held());
             assert!(held(others, "job").await, "the nested call released the lock");
         }
         Ok(())
@@ -155,7 +155,7 @@ async fn failed_or_cancelled_nested_call_does_not_release() {
         assert!(held(others, "job").await, "a nested error released the lock");
         assert!(tokio::time::timeout(ms(50), breaks(locks, true)).await.is_err());
         assert!(held(others, "job").await, "a dropped nested call released the lock");
-        assert!(lease_here().is_held());
+        assert!(current_lease().is_held());
         Ok(())
     }
     let fixture = Fixture::memory().await;
@@ -167,8 +167,8 @@ async fn nested_call_ignores_its_own_ttl() {
     #[distributed_lock(key = "job", reentrant, ttl = "200ms", renew = false, manager = locks)]
     async fn short(locks: &LockManager) -> Result<(), LockError> {
         tokio::time::sleep(ms(400)).await;
-        assert!(lease_here().is_held());
-        assert!(lease_here().remaining() > ms(1000));
+        assert!(current_lease().is_held());
+        assert!(current_lease().remaining() > ms(1000));
         Ok(())
     }
     #[distributed_lock(key = "job", ttl = "30s", manager = locks)]
@@ -204,19 +204,16 @@ async fn nested_guard_shares_lease_without_releasing_it() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async {
-            let outer = lease_here().fence();
+            let outer = current_lease().fence();
             let guard = locks.lock("job").reentrant().acquire().await.unwrap();
             assert_eq!(guard.fence(), outer);
             guard.release().await.unwrap();
-            assert!(
-                held(others, "job").await,
-                "the release of a nested guard freed the lock"
-            );
+            assert!(held(others, "job").await, "a nested release freed the lock");
             let guard = locks.lock("job").reentrant().try_acquire().await.unwrap().unwrap();
             assert_eq!(guard.fence(), outer);
             drop(guard);
             assert!(held(others, "job").await, "the drop of a nested guard freed the lock");
-            assert!(lease_here().is_held());
+            assert!(current_lease().is_held());
         };
         locks.lock("job").run(body).await.unwrap();
         free_soon(others, "job").await;
@@ -245,7 +242,7 @@ async fn nested_call_cannot_reenter_lost_lease() {
     #[distributed_lock(key = "job", ttl = "20s", renew = "100ms", on_lost = "continue", manager = locks)]
     async fn outer(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         assert!(others.force_release("job").await?);
-        soon("the loss is noticed", lease_here().lost()).await;
+        soon("the loss is noticed", current_lease().lost()).await;
         let error = joins(locks).await.unwrap_err();
         assert!(error.is_lost(), "{error:?}");
         assert_eq!(error.key().unwrap().as_str(), "job");
@@ -264,7 +261,7 @@ async fn nested_guard_cannot_reenter_lost_lease() {
     let outer = locks.lock("job").ttl(ms(20_000)).renew_every(ms(100));
     let body = async {
         assert!(others.force_release("job").await.unwrap());
-        soon("the loss is noticed", lease_here().lost()).await;
+        soon("the loss is noticed", current_lease().lost()).await;
         locks.lock("job").reentrant().acquire().await.map(drop)
     };
     let error = outer.continue_when_lost().run(body).await.unwrap().unwrap_err();

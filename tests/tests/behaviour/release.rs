@@ -11,7 +11,7 @@ use lock_tests::server::until_gone;
 use lock_tests::{Fixture, RedisServer, SOON, each_backend, eventually, spawn, until_renewed};
 use tokio::runtime::Runtime;
 
-/// With a ttl that is far beyond every deadline of these tests.
+/// The ttl outlasts every deadline of these tests, so only a release frees the lock.
 #[distributed_lock(key = "job", ttl = "90s", manager = locks)]
 async fn job(locks: LockManager, gate: Gate) -> Result<u8, LockError> {
     gate.pass().await;
@@ -93,7 +93,7 @@ async fn release_does_not_delete_foreign_token() {
     gate.entered().await;
     server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
     gate.open();
-    // The first renewal would be after 30 s: the body ends and finds out at its release.
+    // The first renewal is due after 30 s, so only the release sees the foreign token.
     let _ = soon("the call returns", call).await.unwrap();
     assert_eq!(server.get("lock:job").unwrap(), "somebody-else");
 }
@@ -107,7 +107,7 @@ async fn renewal_stops_after_guard_is_dropped() {
     let value = server.get("lock:job").unwrap();
     drop(guard);
     free_soon(fixture.another_manager(), "job").await;
-    // A renewal that still came would find its own token, and give it 20 s.
+    // Restores the old token with a short ttl. A stray renewal would raise it to 20 s.
     server.cli(&["SET", "lock:job", &value, "PX", "1000"]);
     let begun = Instant::now();
     while let Some(ttl) = server.ttl("lock:job") {
@@ -117,12 +117,12 @@ async fn renewal_stops_after_guard_is_dropped() {
     }
 }
 
-/// Ends one body by a drop and one by a panic, and waits each time until the lock is free.
-async fn drop_one_body_and_let_one_panic(fixture: Fixture) {
+/// Cancels one body and lets another one panic. The lock must be free after each.
+async fn cancel_and_panic(fixture: Fixture) {
     #[distributed_lock(key = "job", ttl = "90s", manager = locks)]
     async fn panics(locks: LockManager, gate: Gate) -> Result<u8, LockError> {
         gate.pass().await;
-        panic!("this body panics because the test wants it to")
+        panic!("this body panics on purpose")
     }
     for drops in [true, false] {
         let gate = Gate::default();
@@ -140,17 +140,17 @@ async fn drop_one_body_and_let_one_panic(fixture: Fixture) {
 
 #[tokio::test]
 async fn cancelled_or_panicking_body_frees_lock_before_ttl() {
-    each_backend(drop_one_body_and_let_one_panic).await;
+    each_backend(cancel_and_panic).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_or_panicking_body_frees_lock_within_milliseconds() {
     let start = tokio::time::Instant::now();
-    drop_one_body_and_let_one_panic(Fixture::memory().await).await;
+    cancel_and_panic(Fixture::memory().await).await;
     assert!(start.elapsed() <= ms(10), "after {:?}", start.elapsed());
 }
 
-/// A guard that would keep its lock for far longer than any test waits.
+/// Acquires a guard whose ttl outlasts every deadline of these tests.
 async fn guard(locks: &LockManager) -> LockGuard {
     locks.lock("job").ttl(Duration::from_secs(90)).acquire().await.unwrap()
 }
@@ -173,7 +173,7 @@ async fn guard_dropped_by_panic_frees_lock() {
         let locks = fixture.manager().clone();
         let task = spawn(async move {
             let _guard = guard(&locks).await;
-            panic!("this task panics because the test wants it to");
+            panic!("this task panics on purpose");
         });
         assert!(task.await.unwrap_err().is_panic());
         free_soon(fixture.another_manager(), "job").await;
@@ -203,10 +203,7 @@ async fn guard_dropped_after_its_runtime_frees_lock() {
                 guard
             };
             let guard = tokio::task::spawn_blocking(run).await.unwrap();
-            assert!(
-                held(fixture.another_manager(), "job").await,
-                "it is held as long as the guard lives"
-            );
+            assert!(held(fixture.another_manager(), "job").await, "the guard still lives");
             drop(guard);
             free_soon(fixture.another_manager(), "job").await;
         }

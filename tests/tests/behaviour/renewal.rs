@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, drift, free_soon, lease_here, ms, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, current_lease, drift, free_soon, ms, soon};
 use lock_tests::{Fixture, each_backend, until_renewed};
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ async fn renew_option_sets_renewal_interval() {
     #[distributed_lock(key = "job", ttl = "60s", renew = "100ms", manager = locks)]
     async fn often(locks: &LockManager) -> Result<(), LockError> {
         // By default the first renewal would be after 20 s.
-        soon("two renewals", until_renewed(&lease_here())).await;
+        soon("two renewals", until_renewed(&current_lease())).await;
         Ok(())
     }
     each_backend(async |fixture: Fixture| often(fixture.manager()).await.unwrap()).await;
@@ -38,7 +38,7 @@ async fn unrenewed_lease_expires_after_one_ttl() {
 #[tokio::test]
 async fn max_hold_frees_lock_even_if_body_continues() {
     #[distributed_lock(key = "job", ttl = "500ms", max_hold = "800ms", on_lost = "continue", manager = locks)]
-    async fn goes_on(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
+    async fn continues(locks: &LockManager, others: &LockManager) -> Result<(), LockError> {
         others
             .lock("job")
             .wait(BELOW_DEFAULT_WAIT)
@@ -48,7 +48,7 @@ async fn max_hold_frees_lock_even_if_body_continues() {
             .await
     }
     each_backend(async |fixture| {
-        goes_on(fixture.manager(), fixture.another_manager()).await.unwrap();
+        continues(fixture.manager(), fixture.another_manager()).await.unwrap();
     })
     .await;
 }
@@ -63,7 +63,7 @@ async fn lease_lasts_ttl_minus_drift_from_before_request() {
         let remaining = guard.lease().remaining();
         let read = Instant::now();
         let whole = ttl - drift(ttl);
-        // t0 lies after `before`, and the reading before `read`.
+        // The lease starts after `before`, and `remaining` was measured before `read`.
         assert!(remaining <= whole, "{remaining:?} remain");
         assert!(remaining + read.duration_since(before) >= whole, "{remaining:?} remain");
     })
@@ -79,7 +79,7 @@ async fn server_ttl_outlasts_local_deadline() {
             let holder = fixture.manager().inspect("job").await.unwrap();
             let remaining = guard.lease().remaining();
             if let Some(holder) = holder {
-                // The holder's time was read first, so it may only be the longer one.
+                // The server's ttl was read first, so it cannot be the smaller value.
                 assert!(
                     holder.remaining() + ms(1) >= remaining,
                     "{holder:?} against {remaining:?}"

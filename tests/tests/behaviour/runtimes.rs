@@ -9,21 +9,23 @@ use std::time::Instant;
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, free_soon, held, lease_here, ms, runtime, soon, threaded_runtime};
+use lock_tests::common::{
+    BELOW_DEFAULT_WAIT, LONG, current_lease, free_soon, held, ms, runtime, soon, threaded_runtime,
+};
 use lock_tests::{
     Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, eventually_blocking, spawn, until_renewed,
 };
 use tokio::runtime::Builder;
 
-use crate::support::key_here;
+use crate::support::current_key;
 
-/// So many calls in one poll of a tokio task: more than tokio lets its channels answer in one.
+/// More calls than tokio's cooperative budget allows in one poll of a task.
 const IN_ONE_POLL: u64 = 150;
 
 #[test]
 fn in_memory_manager_can_be_created_outside_runtime() {
     let locks = LockManager::in_memory();
-    let key = runtime().block_on(async { locks.lock("job").run(async { key_here() }).await });
+    let key = runtime().block_on(async { locks.lock("job").run(async { current_key() }).await });
     assert_eq!(key.unwrap(), "job");
     let again = threaded_runtime().block_on(async { soon("again", locks.lock("job").run(async { 1 })).await });
     assert_eq!(again.unwrap(), 1);
@@ -49,13 +51,13 @@ fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// Waits for a holder, holds, is renewed, loses: everything that needs a timer or a connection.
-async fn everything(locks: LockManager, others: LockManager) {
+/// Exercises everything that needs a timer or a connection: waiting, renewal, expiry and release.
+async fn exercise_all_features(locks: LockManager, others: LockManager) {
     #[distributed_lock(key = "job", ttl = "20s", renew = "50ms", on_conflict = "retry", manager = locks)]
     async fn renewed(locks: &LockManager) -> Result<bool, LockError> {
-        let (lease, begun) = (lease_here(), Instant::now());
+        let (lease, begun) = (current_lease(), Instant::now());
         let first = lease.remaining();
-        // Busy, because there may be no timer here.
+        // This loop spins, because the runtime may have no timer.
         while lease.remaining() <= first - ms(1) || begun.elapsed() < ms(5) {
             assert!(begun.elapsed() < BELOW_DEFAULT_WAIT, "no renewal");
             std::thread::yield_now();
@@ -88,7 +90,7 @@ async fn locks_work_on_runtime_without_timers_or_io() {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
         let bare = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            runtime.block_on(everything(locks, others));
+            runtime.block_on(exercise_all_features(locks, others));
         };
         tokio::task::spawn_blocking(bare).await.unwrap();
         free_soon(fixture.manager(), "job").await;
@@ -100,7 +102,7 @@ async fn locks_work_on_runtime_without_timers_or_io() {
 async fn locks_work_without_tokio_runtime() {
     each_backend(async |fixture| {
         let (locks, others) = (fixture.manager().clone(), fixture.another_manager().clone());
-        let thread = std::thread::spawn(move || block_on(everything(locks, others)));
+        let thread = std::thread::spawn(move || block_on(exercise_all_features(locks, others)));
         let ended = tokio::task::spawn_blocking(move || thread.join()).await.unwrap();
         assert!(ended.is_ok(), "it works without a runtime");
         free_soon(fixture.manager(), "job").await;
@@ -108,7 +110,7 @@ async fn locks_work_without_tokio_runtime() {
     .await;
 }
 
-/// Calls under every policy, each run by an executor that knows nothing of tokio.
+/// Makes calls under every policy, each on an executor that is independent of tokio.
 fn calls_in_one_poll(locks: &LockManager) {
     #[distributed_lock(key = "job:<id>", manager = locks)]
     async fn fails(locks: &LockManager, id: u64) -> Result<(), LockError> {
@@ -139,7 +141,7 @@ fn calls_in_one_poll(locks: &LockManager) {
         assert!(block_on(locks.inspect("held")).unwrap().is_some());
         assert!(block_on(locks.lock("held").try_acquire()).unwrap().is_none());
     }
-    // Stored, because its lock is held.
+    // These calls are enqueued as jobs, because the lock is held.
     let _held = block_on(locks.lock("job:1").acquire()).unwrap();
     for _ in 0..IN_ONE_POLL {
         assert!(matches!(block_on(queues(locks, 1)), Ok(Outcome::Queued(_))));
@@ -152,7 +154,7 @@ fn foreign_executor_inside_tokio_task_does_not_exhaust_budget() {
     for make in [runtime, threaded_runtime] {
         make().block_on(each_backend(async |fixture| {
             let locks = fixture.manager().clone();
-            // A task of its own: what `block_on` polls has no limit.
+            // Only spawned tasks have a cooperative budget; the future of `block_on` has none.
             spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
         }));
     }
@@ -181,7 +183,7 @@ fn dropped_managers_leave_no_threads() {
     });
 }
 
-/// A manager whose runtime is gone.
+/// Connects a manager on a runtime that is dropped at once.
 fn connected(server: &RedisServer) -> LockManager {
     runtime().block_on(LockManager::connect(&server.url())).unwrap()
 }
@@ -220,7 +222,7 @@ fn paused_caller_clock_does_not_shorten_shutdown_grace_period() {
     let guard = runtime().block_on(manager.lock("job").acquire()).unwrap();
     let shutting_down = manager.clone();
     let shutdown = std::thread::spawn(move || {
-        // Whenever nothing else is to do there, this clock jumps to its next timer.
+        // A paused clock jumps to its next timer whenever its runtime is idle.
         let paused = Builder::new_current_thread().enable_all().start_paused(true).build();
         paused.unwrap().block_on(shutting_down.shutdown(LONG));
     });
@@ -228,7 +230,7 @@ fn paused_caller_clock_does_not_shorten_shutdown_grace_period() {
         let another = runtime().block_on(manager.lock("another").try_acquire());
         matches!(another, Err(LockError::ShutDown { .. }))
     };
-    eventually_blocking("it has begun", SOON, closed);
+    eventually_blocking("the shutdown has begun", SOON, closed);
     assert!(!shutdown.is_finished());
     runtime().block_on(guard.release()).unwrap();
     shutdown.join().unwrap();
@@ -261,7 +263,7 @@ async fn dropped_managers_close_their_connections() {
         }
     }
     let ours = || server.cli(&["CLIENT", "LIST"]).matches("user=default").count();
-    // Not blocking: those that live on this runtime are closed there.
+    // This must not block: some connections are closed by tasks on this runtime.
     eventually("nobody is connected", TIMEOUT, async || ours() == 0).await;
 }
 
@@ -275,7 +277,7 @@ async fn finished_calls_do_not_accumulate_connections() {
     for number in 0..100 {
         manager.lock(format!("job:{number}")).run(async {}).await.unwrap();
     }
-    // One for this runtime, which has called more than once.
+    // A runtime that makes repeated calls gets one connection of its own.
     assert!(ours() <= before + 1, "{} connections, before {before}", ours());
 }
 

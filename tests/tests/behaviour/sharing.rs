@@ -189,7 +189,7 @@ async fn force_release_ends_all_shared_leases() {
             reader(two).renew_every(ms(50)).acquire().await.unwrap(),
         ];
         assert!(two.force_release(KEY).await.unwrap());
-        // The next holders must not take the former ones for their own.
+        // A new reader must not keep the leases of the former readers valid.
         let _next = try_now(reader(one)).await.unwrap();
         for holder in &holders {
             let reason = soon("a loss", holder.lease().lost()).await;

@@ -17,7 +17,7 @@ use crate::support::{Log, LogOnDrop};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What an annotated function borrows.
+/// The state that the annotated functions borrow.
 #[derive(Clone)]
 struct Shop {
     locks: LockManager,
@@ -37,33 +37,33 @@ impl Shop {
     #[distributed_lock(key = "order", on_conflict = "retry", manager = self.locks)]
     async fn ship(&self) -> Result<(), LockError> {
         self.gate.pass().await;
-        self.log.say("shipped");
+        self.log.push("shipped");
         Ok(())
     }
 
     #[distributed_lock(key = "order", manager = self.locks)]
     async fn pack(&self, time: Duration) -> Result<(), LockError> {
-        self.log.say("packing");
+        self.log.push("packing");
         sleep(time).await;
-        self.log.say("packed");
+        self.log.push("packed");
         Ok(())
     }
 
     #[distributed_lock(key = "order", ttl = "1s", max_hold = "2s", compensate = self.unpack(), manager = self.locks)]
-    async fn pack_for_ever(&self) -> Result<(), LockError> {
+    async fn pack_forever(&self) -> Result<(), LockError> {
         pending().await
     }
 
     async fn unpack(&self) -> Result<(), LockError> {
         sleep(SECOND).await;
         self.locks.lock("shelf").run(sleep(SECOND)).await?;
-        self.log.say("unpacked");
+        self.log.push("unpacked");
         Ok(())
     }
 }
 
-/// Shields `work`, and drops it after 100 ms. Returns what was logged `later`. Needs a paused
-/// clock.
+/// Shields `work` and drops it after 100 ms. Returns the log after a further `later`. The clock
+/// must be paused.
 async fn hang_up<F>(shop: &Shop, later: Duration, work: impl FnOnce(Shop) -> F) -> Vec<String>
 where
     F: Future + Send + 'static,
@@ -87,7 +87,7 @@ async fn shielded_body_keeps_lock_and_delays_shutdown() {
         assert!(held(fixture.another_manager(), "order").await);
         let shutdown = async {
             fixture.manager().shutdown(TIMEOUT).await;
-            shop.log.say("shut down");
+            shop.log.push("shut down");
         };
         tokio::join!(biased; shutdown, async { shop.gate.open() });
         assert_eq!(shop.log.lines(), ["shipped", "shut down"]);
@@ -122,7 +122,7 @@ async fn shield_starts_no_new_call_after_caller_is_dropped() {
 #[tokio::test(start_paused = true)]
 async fn shield_lets_compensation_finish_after_lost_lease() {
     let shop = Shop::on(&LockManager::in_memory());
-    let lines = hang_up(&shop, SECOND * 5, async |shop| shop.pack_for_ever().await);
+    let lines = hang_up(&shop, SECOND * 5, async |shop| shop.pack_forever().await);
     assert_eq!(lines.await, ["unpacked", "dropped"]);
 }
 
@@ -188,7 +188,7 @@ async fn shielded_panic_reaches_caller_and_frees_lock() {
     let own = locks.clone();
     let body = async {
         tokio::task::yield_now().await;
-        panic!("the test wants it");
+        panic!("this code panics on purpose");
     };
     let task = spawn(shield(async move { own.lock("order").run(body).await }));
     assert!(task.await.unwrap_err().is_panic());

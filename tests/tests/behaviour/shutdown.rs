@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, held, lease_here, ms, runtime, soon};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, current_lease, held, ms, runtime, soon};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
 use tokio::time::Instant;
 
@@ -34,13 +34,9 @@ async fn shutdown_rejects_new_calls_and_waits_for_running_body() {
             tokio::time::timeout(ms(200), shutdown.as_mut()).await.is_err(),
             "a body still runs"
         );
-        assert_shut_down(
-            &soon("a refusal", locks.lock("another job").acquire())
-                .await
-                .unwrap_err(),
-        );
+        assert_shut_down(&soon("an error", locks.lock("another job").acquire()).await.unwrap_err());
         gate.open();
-        soon("it shuts down", shutdown).await;
+        soon("the shutdown", shutdown).await;
         assert!(!held(fixture.another_manager(), "job").await);
         assert_eq!(call.await.unwrap().unwrap(), 5);
     })
@@ -54,7 +50,7 @@ async fn body_running_after_grace_period_is_lost() {
         let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
         let begun = Instant::now();
-        soon("it shuts down", locks.shutdown(ms(500))).await;
+        soon("the shutdown", locks.shutdown(ms(500))).await;
         assert!(begun.elapsed() >= ms(500), "only {:?} of grace", begun.elapsed());
         assert!(!held(fixture.another_manager(), "job").await);
         let error = soon("the call ends", call).await.unwrap().unwrap_err();
@@ -73,7 +69,7 @@ async fn shutdown_releases_every_held_lock() {
         for number in 0..10 {
             guards.push(locks.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
         }
-        soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
+        soon("the shutdown", locks.shutdown(Duration::ZERO)).await;
         for (number, guard) in guards.into_iter().enumerate() {
             let key = format!("job:{number}");
             assert!(!held(fixture.another_manager(), &key).await, "{key}");
@@ -92,7 +88,7 @@ async fn shutdown_waits_for_background_releases() {
         for number in 0..10 {
             drop(locks.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
         }
-        soon("it shuts down", locks.shutdown(LONG)).await;
+        soon("the shutdown", locks.shutdown(LONG)).await;
         for number in 0..10 {
             assert!(
                 !held(fixture.another_manager(), &format!("job:{number}")).await,
@@ -107,15 +103,15 @@ async fn shutdown_waits_for_background_releases() {
 async fn leases_are_renewed_during_grace_period() {
     #[distributed_lock(key = "job", ttl = "3s", renew = "250ms", manager = locks)]
     async fn long(locks: LockManager, gate: Gate) -> Result<bool, LockError> {
-        gate.entered_and_open();
+        gate.signal();
         tokio::time::sleep(ms(3600)).await;
-        Ok(lease_here().is_held())
+        Ok(current_lease().is_held())
     }
     let fixture = Fixture::memory().await;
     let (locks, gate) = (fixture.manager().clone(), Gate::default());
     let call = spawn(long(locks.clone(), gate.clone()));
     gate.entered().await;
-    soon("it shuts down", locks.shutdown(LONG)).await;
+    soon("the shutdown", locks.shutdown(LONG)).await;
     assert!(call.await.unwrap().unwrap());
 }
 
@@ -124,12 +120,12 @@ async fn shutdown_ends_waiters_with_shut_down() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let _held = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
-        // So rare re-checks that only the shutdown itself can be what ends the wait.
+        // The waiter polls so rarely that only the shutdown can end its wait.
         let lock = locks.lock("job").wait(LONG).backoff(LONG, LONG);
         let mut waiter = Box::pin(lock.acquire());
         assert!(tokio::time::timeout(ms(200), waiter.as_mut()).await.is_err());
         let waiter = spawn(waiter);
-        soon("it shuts down", locks.shutdown(LONG)).await;
+        soon("the shutdown", locks.shutdown(LONG)).await;
         let error = soon("the waiter gives up", waiter).await.unwrap().unwrap_err();
         assert_shut_down(&error);
     })
@@ -140,7 +136,7 @@ async fn shutdown_ends_waiters_with_shut_down() {
 async fn shutdown_affects_clones_but_not_other_managers() {
     let fixture = Fixture::memory().await;
     let clone = fixture.manager().clone();
-    soon("it shuts down", clone.shutdown(LONG)).await;
+    soon("the shutdown", clone.shutdown(LONG)).await;
     assert_shut_down(&fixture.manager().lock("job").acquire().await.unwrap_err());
     assert!(can_acquire(fixture.another_manager(), "job").await);
 }
@@ -175,7 +171,7 @@ async fn second_shutdown_does_not_wait_for_ended_lease() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
-    soon("it shuts down", locks.shutdown(Duration::ZERO)).await;
+    soon("the shutdown", locks.shutdown(Duration::ZERO)).await;
     soon("nothing is held", locks.shutdown(LONG)).await;
     drop(guard);
 }
@@ -183,15 +179,15 @@ async fn second_shutdown_does_not_wait_for_ended_lease() {
 #[tokio::test]
 async fn continuing_body_observes_shutdown() {
     #[distributed_lock(key = "job", ttl = "60s", on_lost = "continue", manager = locks)]
-    async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
-        gate.entered_and_open();
-        Ok(lease_here().lost().await)
+    async fn continues(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
+        gate.signal();
+        Ok(current_lease().lost().await)
     }
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
-    let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
+    let call = spawn(continues(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
-    soon("it shuts down", fixture.manager().shutdown(ms(100))).await;
+    soon("the shutdown", fixture.manager().shutdown(ms(100))).await;
     assert_eq!(
         soon("the body ends", call).await.unwrap().unwrap(),
         LostReason::Shutdown
@@ -208,7 +204,7 @@ async fn shutdown_works_from_another_runtime() {
         let shut_down = std::thread::spawn(move || runtime().block_on(locks.shutdown(ms(100))));
         let error = soon("the call ends", call).await.unwrap().unwrap_err();
         assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
-        eventually("it shuts down", BELOW_DEFAULT_WAIT, async || shut_down.is_finished()).await;
+        eventually("the shutdown", BELOW_DEFAULT_WAIT, async || shut_down.is_finished()).await;
         shut_down.join().unwrap();
         assert!(!held(fixture.another_manager(), "job").await);
     })
@@ -236,9 +232,8 @@ async fn shutdown_waits_for_compensation_of_stopped_body() {
     call.await.unwrap().unwrap();
 }
 
-/// Runs `body` under the lock `first`, and in the middle of it a shutdown with this grace. Gives
-/// its output when both have ended.
-async fn in_a_shutdown<F>(locks: &LockManager, grace: Duration, body: impl FnOnce(LockManager) -> F) -> F::Output
+/// Runs `body` under the lock `first` after a shutdown has begun, and returns its output.
+async fn during_shutdown<F>(locks: &LockManager, grace: Duration, body: impl FnOnce(LockManager) -> F) -> F::Output
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -280,7 +275,7 @@ async fn running_body_acquires_more_locks_during_grace_period() {
         deeper(locks).await
     }
     each_backend(async |fixture| {
-        let outcome = in_a_shutdown(fixture.manager(), LONG, |locks: LockManager| async move {
+        let outcome = during_shutdown(fixture.manager(), LONG, |locks: LockManager| async move {
             annotated(&locks).await?;
             reentrant(&locks).await?;
             locks.lock("run").run(async {}).await?;
@@ -296,7 +291,7 @@ async fn running_body_acquires_more_locks_during_grace_period() {
 #[tokio::test]
 async fn task_spawned_during_grace_period_gets_no_lock() {
     let locks = LockManager::in_memory();
-    let refused = in_a_shutdown(&locks, LONG, |locks: LockManager| async move {
+    let refused = during_shutdown(&locks, LONG, |locks: LockManager| async move {
         let spawned = spawn(locks.lock("second").acquire());
         is_shut_down(spawned.await.unwrap())
     });
@@ -308,14 +303,15 @@ async fn nested_waiters_keep_waiting_during_grace_period() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let guard = fixture.another_manager().lock("second").acquire().await.unwrap();
-        // So rare re-checks that only the release can be what ends the wait.
+        // The waiters poll so rarely that only the release can end their wait.
         let second = locks.lock("second").wait(LONG).backoff(LONG, LONG);
-        // One waits already when the shutdown begins, behind a stranger; one begins to wait in it.
-        let stranger = spawn(second.clone().acquire());
+        // Two calls wait before the shutdown begins: a top-level one, and a nested one behind it. A
+        // second nested call starts to wait during the shutdown.
+        let other = spawn(second.clone().acquire());
         tokio::time::sleep(ms(50)).await;
         let early = spawn(locks.lock("early").run(second.clone().run(async {})));
         tokio::time::sleep(ms(50)).await;
-        let late = in_a_shutdown(locks, LONG, |_| async move {
+        let late = during_shutdown(locks, LONG, |_| async move {
             let frees = async {
                 tokio::time::sleep(ms(100)).await;
                 guard.release().await
@@ -326,7 +322,7 @@ async fn nested_waiters_keep_waiting_during_grace_period() {
         freed.unwrap();
         late.unwrap();
         soon("the other one ends", early).await.unwrap().unwrap().unwrap();
-        assert!(is_shut_down(soon("the stranger is told", stranger).await.unwrap()));
+        assert!(is_shut_down(soon("the top-level waiter fails", other).await.unwrap()));
         assert!(!held(fixture.another_manager(), "second").await);
     })
     .await;
@@ -335,7 +331,7 @@ async fn nested_waiters_keep_waiting_during_grace_period() {
 #[tokio::test]
 async fn body_acquiring_in_loop_stops_when_grace_period_ends() {
     each_backend(async |fixture| {
-        let outcome = in_a_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
+        let outcome = during_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
             let mut count = 0_u32;
             let ended = loop {
                 if let Err(error) = locks.lock(format!("many:{count}")).run(tokio::task::yield_now()).await {
@@ -361,13 +357,13 @@ async fn nested_waiter_fails_when_grace_period_ends() {
     let fixture = Fixture::memory().await;
     let request = fixture.another_manager().lock("taken").ttl(LONG);
     let _taken = request.acquire().await.unwrap();
-    let refused = in_a_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
+    let refused = during_shutdown(fixture.manager(), ms(1_500), |locks: LockManager| async move {
         let began = Instant::now();
         let refused = is_shut_down(locks.lock("taken").wait(LONG).backoff(LONG, LONG).acquire().await);
         (refused, began.elapsed())
     });
     let (refused, waited) = refused.await;
-    // 50 ms of the grace were over when it began.
+    // The call started after 50 ms of the grace period had passed.
     assert!(refused && waited >= ms(200), "{refused} after {waited:?}");
 }
 
@@ -375,7 +371,7 @@ async fn nested_waiter_fails_when_grace_period_ends() {
 async fn calls_after_shutdown_fail_under_every_policy() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
-        soon("it shuts down", locks.shutdown(LONG)).await;
+        soon("the shutdown", locks.shutdown(LONG)).await;
         let errors = errors_under_every_policy(locks, "job").await;
         errors.iter().for_each(assert_shut_down);
         assert_shut_down(&locks.lock("job").acquire().await.unwrap_err());

@@ -14,10 +14,10 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{DefaultGuard, set_default};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Does this at every warning of the library, on the thread that gives it.
-struct AtAWarning<F>(F);
+/// Calls a function for each warning of the library, on the thread that logs it.
+struct OnWarning<F>(F);
 
-impl<F: Fn() + Send + Sync + 'static> Subscriber for AtAWarning<F> {
+impl<F: Fn() + Send + Sync + 'static> Subscriber for OnWarning<F> {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.target().starts_with("lock_runtime")
     }
@@ -41,33 +41,33 @@ impl<F: Fn() + Send + Sync + 'static> Subscriber for AtAWarning<F> {
     fn exit(&self, _: &Id) {}
 }
 
-/// A subscriber for what this thread calls, that does this at every warning.
-fn at_a_warning(act: impl Fn() + Send + Sync + 'static) -> DefaultGuard {
-    // With a single subscriber in the process, tracing asks the thread that comes to an event first
-    // whether anybody wants it, and keeps the answer; a thread of the library may come first.
+/// Installs a subscriber on this thread that calls `act` for each warning.
+fn on_warning(act: impl Fn() + Send + Sync + 'static) -> DefaultGuard {
+    // With a single subscriber in the process, tracing caches whether an event is enabled from the
+    // first thread that reaches it. That may be a thread of the library, which has no subscriber.
     static ANOTHER: OnceLock<Dispatch> = OnceLock::new();
-    ANOTHER.get_or_init(|| Dispatch::new(AtAWarning(|| {})));
-    set_default(AtAWarning(act))
+    ANOTHER.get_or_init(|| Dispatch::new(OnWarning(|| {})));
+    set_default(OnWarning(act))
 }
 
-/// A subscriber for what this thread calls that panics at warnings, and how often it did.
+/// Installs a subscriber on this thread that panics at each warning, and counts the panics.
 fn panics_at_warnings() -> (DefaultGuard, Count) {
     let panics = Count::default();
     let count = panics.clone();
-    let here = at_a_warning(move || {
+    let here = on_warning(move || {
         count.add();
         // Without the panic hook: printing a backtrace would hold up the library's thread until its
         // requests time out.
-        std::panic::resume_unwind(Box::new("this subscriber panics because the test wants it to"));
+        std::panic::resume_unwind(Box::new("this subscriber panics on purpose"));
     });
     (here, panics)
 }
 
-/// Runs an endless body until its lease is taken away, which the next renewal finds out.
-async fn run_until_taken_away(fixture: &Fixture, body: impl Future<Output = ()>) -> LockError {
+/// Runs an endless body, force-releases its lock, and returns the error of the call.
+async fn run_until_force_released(fixture: &Fixture, body: impl Future<Output = ()>) -> LockError {
     let gate = Gate::default();
     let body = async {
-        gate.entered_and_open();
+        gate.signal();
         body.await;
     };
     let lock = fixture.manager().lock("job").ttl(ms(60_000)).renew_every(ms(100));
@@ -83,9 +83,12 @@ async fn run_until_taken_away(fixture: &Fixture, body: impl Future<Output = ()>)
 async fn body_is_cancelled_despite_panicking_subscriber() {
     each_backend(async |fixture| {
         let (_here, panics) = panics_at_warnings();
-        let error = run_until_taken_away(&fixture, pending()).await;
+        let error = run_until_force_released(&fixture, pending()).await;
         assert!(error.is_lost(), "{error:?}");
-        eventually("the subscriber was told", BELOW_DEFAULT_WAIT, async || panics.get() > 0).await;
+        eventually("the subscriber got a warning", BELOW_DEFAULT_WAIT, async || {
+            panics.get() > 0
+        })
+        .await;
     })
     .await;
 }
@@ -108,8 +111,11 @@ async fn panicking_subscriber_stops_neither_expiry_nor_other_renewals() {
         let lock = fixture.manager().lock("job").ttl(ms(2000)).never_renew();
         let ended = soon("the body is stopped", lock.run(pending::<()>())).await;
         assert!(ended.unwrap_err().is_lost());
-        eventually("the subscriber was told", BELOW_DEFAULT_WAIT, async || panics.get() > 0).await;
-        // What was under way may still be answered; one more is not.
+        eventually("the subscriber got a warning", BELOW_DEFAULT_WAIT, async || {
+            panics.get() > 0
+        })
+        .await;
+        // The first renewal may have been in flight before the panic; the second one was not.
         renewed(fixture.manager(), "a renewal after the panic", &other).await;
         renewed(fixture.manager(), "another renewal after the panic", &other).await;
     })
@@ -118,8 +124,8 @@ async fn panicking_subscriber_stops_neither_expiry_nor_other_renewals() {
 
 #[tokio::test]
 async fn body_is_cancelled_despite_blocking_subscriber() {
-    struct Says(Arc<AtomicBool>);
-    impl Drop for Says {
+    struct FlagOnDrop(Arc<AtomicBool>);
+    impl Drop for FlagOnDrop {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
@@ -127,8 +133,8 @@ async fn body_is_cancelled_despite_blocking_subscriber() {
     each_backend(async |fixture| {
         let (dropped, in_time) = (Arc::new(AtomicBool::new(false)), Count::default());
         let (seen, count) = (Arc::clone(&dropped), in_time.clone());
-        let _here = at_a_warning(move || {
-            // Busy until the body is gone.
+        let _here = on_warning(move || {
+            // Blocks until the body is dropped.
             let begun = Instant::now();
             while !seen.load(Ordering::SeqCst) && begun.elapsed() < TIMEOUT {
                 std::thread::sleep(Duration::from_millis(5));
@@ -137,12 +143,12 @@ async fn body_is_cancelled_despite_blocking_subscriber() {
                 count.add();
             }
         });
-        let says = Says(dropped);
+        let probe = FlagOnDrop(dropped);
         let body = async move {
-            let _says = says;
+            let _probe = probe;
             pending().await
         };
-        let error = run_until_taken_away(&fixture, body).await;
+        let error = run_until_force_released(&fixture, body).await;
         assert!(error.is_lost(), "{error:?}");
         eventually("the subscriber saw the body dropped", BELOW_DEFAULT_WAIT, async || {
             in_time.get() > 0

@@ -1,30 +1,30 @@
-//! Shared helpers: time limits, bodies that wait for a signal, and records of when locks were held.
+//! Helpers of this suite: event logs, drop probes, and bodies that end in a chosen way.
 
 use std::sync::{Arc, Mutex};
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::common::{Gate, held, lease_here, runtime, soon};
+use lock_tests::common::{Gate, current_lease, held, runtime, soon};
 use lock_tests::spawn;
 
-/// [`held`] for code that cannot await, from a runtime of its own.
+/// A blocking version of [`held`], which uses a runtime of its own.
 pub(crate) fn held_blocking(manager: &LockManager, key: &str) -> bool {
     std::thread::scope(|scope| {
-        let look = || runtime().block_on(held(manager, key));
-        scope.spawn(look).join().unwrap()
+        let check = || runtime().block_on(held(manager, key));
+        scope.spawn(check).join().unwrap()
     })
 }
 
-/// The key of the hold that surrounds the caller.
-pub(crate) fn key_here() -> String {
-    lease_here().key().to_string()
+/// Returns the key of the enclosing body.
+pub(crate) fn current_key() -> String {
+    current_lease().key().to_string()
 }
 
-/// What happened, in order.
+/// A shared list of events, in order.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Vec<String>>>);
 
 impl Log {
-    pub(crate) fn say(&self, line: impl Into<String>) {
+    pub(crate) fn push(&self, line: impl Into<String>) {
         self.0.lock().unwrap().push(line.into());
     }
 
@@ -38,11 +38,11 @@ pub(crate) struct LogOnDrop(pub(crate) Log);
 
 impl Drop for LogOnDrop {
     fn drop(&mut self) {
-        self.0.say("dropped");
+        self.0.push("dropped");
     }
 }
 
-/// Says, when it is dropped, whether the lock was still held then.
+/// Logs whether the lock is held at the moment when it is dropped.
 pub(crate) struct Witness {
     name: &'static str,
     key: &'static str,
@@ -65,7 +65,7 @@ impl Drop for Witness {
     fn drop(&mut self) {
         let held = held_blocking(&self.manager, self.key);
         self.log
-            .say(format!("{}: {}", self.name, if held { "held" } else { "free" }));
+            .push(format!("{}: {}", self.name, if held { "held" } else { "free" }));
     }
 }
 
@@ -87,7 +87,7 @@ impl std::fmt::Display for End {
 /// Every way in which a body can end.
 pub(crate) const ENDS: [End; 4] = [End::Returns, End::Fails, End::Panics, End::Cancelled];
 
-/// What a body of these tests fails with when it is told to, beside the lock's own errors.
+/// The error type of test bodies.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("the body failed")]
@@ -96,18 +96,18 @@ pub(crate) enum BodyError {
     Lock(#[from] LockError),
 }
 
-/// The end of a body: as it is told.
+/// Ends a body in the given way.
 pub(crate) async fn end(end: End) -> Result<(), BodyError> {
     match end {
         End::Returns => Ok(()),
         End::Fails => Err(BodyError::Failed),
-        End::Panics => panic!("this body panics because the test wants it to"),
+        End::Panics => panic!("this body panics on purpose"),
         End::Cancelled => std::future::pending().await,
     }
 }
 
-/// Runs a call in a task until the body ended in the way it was told; a body that is to be
-/// cancelled is, once it is at the gate.
+/// Spawns `call`, opens the gate, and asserts that the call ends as `end` says. For
+/// [`End::Cancelled`] it aborts the task.
 pub(crate) async fn run_to_end<F>(call: F, gate: &Gate, end: End)
 where
     F: Future<Output = Result<(), BodyError>> + Send + 'static,

@@ -4,13 +4,13 @@ use std::fmt;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 
-use crate::support::key_here;
+use crate::support::current_key;
 
 type Key = Result<String, LockError>;
 
 #[distributed_lock(key = "order:<id>", manager = locks)]
 async fn order(locks: &LockManager, id: &str) -> Key {
-    Ok(key_here())
+    Ok(current_key())
 }
 
 async fn encoded(value: &str) -> String {
@@ -69,14 +69,14 @@ async fn empty_value_leaves_empty_segment() {
 
 #[distributed_lock(key = "order:<a>:<b>", manager = locks)]
 async fn pair(locks: &LockManager, a: &str, b: &str) -> Key {
-    Ok(key_here())
+    Ok(current_key())
 }
 
 #[tokio::test]
 async fn doubled_angle_brackets_are_literal() {
     #[distributed_lock(key = "<<a>>:<id>:<<<id>>>", manager = locks)]
     async fn bracketed(locks: &LockManager, id: u8) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     assert_eq!(bracketed(&LockManager::in_memory(), 7).await.unwrap(), "<a>:7:<7>");
 }
@@ -85,7 +85,7 @@ async fn doubled_angle_brackets_are_literal() {
 async fn template_may_have_no_placeholder() {
     #[distributed_lock(key = "nightly report", manager = locks)]
     async fn nightly(locks: &LockManager) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     assert_eq!(nightly(&LockManager::in_memory()).await.unwrap(), "nightly report");
 }
@@ -94,7 +94,7 @@ async fn template_may_have_no_placeholder() {
 async fn literal_template_text_is_not_encoded() {
     #[distributed_lock(key = "{größe} 100% a/b|c#d:<id>", manager = locks)]
     async fn literal(locks: &LockManager, id: u8) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     assert_eq!(
         literal(&LockManager::in_memory(), 1).await.unwrap(),
@@ -106,7 +106,7 @@ async fn literal_template_text_is_not_encoded() {
 async fn parameter_may_appear_twice_in_template() {
     #[distributed_lock(key = "<id>:again:<id>", manager = locks)]
     async fn twice(locks: &LockManager, id: &str) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     assert_eq!(
         twice(&LockManager::in_memory(), "a:b").await.unwrap(),
@@ -143,7 +143,7 @@ async fn placeholder_accepts_fields_tuple_indexes_and_methods() {
         manager = locks
     )]
     async fn path(locks: &LockManager, order: &Order) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     let key = path(&LockManager::in_memory(), &ORDER).await.unwrap();
     assert_eq!(key, "42:a%2Fb:a:3:x%3Ay:4");
@@ -162,7 +162,7 @@ async fn placeholder_may_start_with_self() {
 
         #[distributed_lock(key = "<self.name>:<self.town()>:<id>", manager = self.locks)]
         async fn ship(&self, id: u64) -> Key {
-            Ok(key_here())
+            Ok(current_key())
         }
     }
     let shop = Shop {
@@ -177,14 +177,14 @@ async fn value_is_formatted_with_display() {
     struct Loud;
     impl fmt::Display for Loud {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            // In two pieces: neither may be lost, and each is encoded.
+            // Two separate writes must both be encoded and kept.
             f.write_str("LO:")?;
             f.write_str("UD")
         }
     }
     #[distributed_lock(key = "<a>:<b>:<c>:<d>:<e>", manager = locks)]
     async fn shown(locks: &LockManager, a: Loud, b: bool, c: f32, d: i8, e: char) -> Key {
-        Ok(key_here())
+        Ok(current_key())
     }
     let key = shown(&LockManager::in_memory(), Loud, true, 1.5, -1, '#')
         .await
@@ -196,7 +196,7 @@ async fn value_is_formatted_with_display() {
 async fn placeholder_may_name_pattern_binding() {
     #[distributed_lock(key = "<a>:<b>", manager = locks)]
     async fn taken_apart(locks: &LockManager, (a, _): (u8, u8), Named { b }: Named) -> Key {
-        Ok(format!("{} {a} {b}", key_here()))
+        Ok(format!("{} {a} {b}", current_key()))
     }
     struct Named {
         b: &'static str,

@@ -1,14 +1,14 @@
-//! Tracing of a hold: a span with its key, owner, fencing token, times and outcome, and events for
-//! failures.
+//! The span of a lease, with its key, owner, fencing token, times and outcome, and the warnings
+//! about failures.
 
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{lease_here, ms, soon};
+use lock_tests::common::{current_lease, ms, soon};
 use lock_tests::traces::{Fields, Traced, Traces};
 use lock_tests::{Fixture, TIMEOUT, each_backend, eventually};
 
-/// The spans of holds of this key that have ended.
+/// Returns the finished spans for this key.
 fn ended_holds(key: &str) -> Vec<Fields> {
     let has_ended = |span: &Traced| span.fields.get("key").contains(key) && !span.fields.get("outcome").is_empty();
     let spans = Traces::of_process().spans(has_ended);
@@ -26,7 +26,7 @@ fn warnings(key: &str) -> Vec<Traced> {
     Traces::of_process().events(|event| event.is_warning() && event.fields.say(key))
 }
 
-async fn a_warning(key: &str, names: &str) {
+async fn until_warning(key: &str, names: &str) {
     let what = format!("a warning about {key} that names {names}");
     eventually(&what, TIMEOUT, async || {
         warnings(key).iter().any(|warning| warning.fields.say(names))
@@ -38,7 +38,7 @@ async fn a_warning(key: &str, names: &str) {
 async fn span_records_key_owner_fence_times_and_outcome() {
     #[distributed_lock(key = "traced:<backend>", manager = locks)]
     async fn job(locks: &LockManager, backend: &str) -> Result<String, LockError> {
-        Ok(lease_here().fence().to_string())
+        Ok(current_lease().fence().to_string())
     }
     Traces::of_process();
     each_backend(async |fixture| {
@@ -108,14 +108,14 @@ async fn lost_lease_logs_warning_with_reason() {
         soon("it expires", lock.run(std::future::pending::<()>()))
             .await
             .unwrap_err();
-        a_warning(&expires, &LostReason::Expired.to_string()).await;
+        until_warning(&expires, &LostReason::Expired.to_string()).await;
 
         let freed = format!("traced theft:{name}");
         let lock = locks.lock(freed.clone()).ttl(ms(6000)).renew_every(ms(100));
         let guard = lock.acquire().await.unwrap();
         locks.force_release(freed.clone()).await.unwrap();
-        soon("it is noticed", guard.lease().lost()).await;
-        a_warning(&freed, &LostReason::Missing.to_string()).await;
+        soon("the loss is noticed", guard.lease().lost()).await;
+        until_warning(&freed, &LostReason::Missing.to_string()).await;
     })
     .await;
 }

@@ -10,19 +10,19 @@ use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, 
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Waits with re-checks so far apart that only a wake-up can be the reason of being on time.
+/// Polls so rarely that only a notification can wake it in time.
 #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", backoff = "50s..55s", manager = locks)]
 async fn woken(locks: LockManager) -> Result<Instant, LockError> {
     Ok(Instant::now())
 }
 
-/// Waits with the re-checks that are the default.
+/// Polls with the default backoff.
 #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
 async fn checking(locks: LockManager) -> Result<Instant, LockError> {
     Ok(Instant::now())
 }
 
-/// A call that waits: it was refused for sure when this returns.
+/// Starts a call, and returns when it is in the wait queue.
 async fn waiting(locks: &LockManager) -> JoinHandle<Result<Instant, LockError>> {
     let mut call = Box::pin(woken(locks.clone()));
     poll_until(&mut call, until_waited_for(locks, "job")).await;
@@ -41,7 +41,7 @@ async fn waiter_polls_for_lock_deleted_by_foreign_client() {
     let mut call = Box::pin(checking(fixture.manager().clone()));
     assert!(tokio::time::timeout(ms(300), call.as_mut()).await.is_err());
     server.cli(&["DEL", "lock:job"]);
-    soon("the waiter looks again", call).await.unwrap();
+    soon("the waiter polls", call).await.unwrap();
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn retry_uses_default_wait_of_manager() {
     let _holder = hold(fixture.another_manager()).await;
     let locks = fixture.builder().default_wait(ms(600)).connect().await.unwrap();
     let begun = Instant::now();
-    let error = soon("it gives up", patient(&locks)).await.unwrap_err();
+    let error = soon("the wait ends", patient(&locks)).await.unwrap_err();
     assert!(error.is_conflict(), "{error:?}");
     assert!(begun.elapsed() >= ms(600));
 }
@@ -116,7 +116,7 @@ async fn cancelled_waiter_leaves_wait_queue() {
         let waiter = waiting(fixture.manager()).await;
         waiter.abort();
         assert!(waiter.await.unwrap_err().is_cancelled());
-        // It leaves in the background, and until then a free lock is reserved for it.
+        // The waiter leaves in the background. Until then, a free lock is reserved for it.
         let locks = fixture.another_manager();
         let waiters = async || locks.inspect("job").await.unwrap().unwrap().waiters();
         eventually("it has left the wait queue", BELOW_DEFAULT_WAIT, async || {
@@ -149,7 +149,8 @@ async fn new_waiter_never_misses_release() {
         for round in 0..60 {
             let holder = hold(fixture.another_manager()).await;
             let waiter = spawn(woken(fixture.manager().clone()));
-            // The release falls into every moment between the refusal and the sleep.
+            // Each round releases at a different moment between the waiter's conflict and its
+            // sleep.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_micros(round * 50) {
                 tokio::task::yield_now().await;

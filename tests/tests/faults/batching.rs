@@ -43,7 +43,7 @@ async fn batched_renewal_loses_only_leases_with_bad_keys() {
     for (_, key) in &good {
         server.cli(&["PEXPIRE", key, "300000"]);
     }
-    // No renewal is due for minutes; a new connection is a reason to renew all of them.
+    // No renewal is due for minutes, but a reconnect triggers the renewal of all leases.
     server.cli(&["CONFIG", "RESETSTAT"]);
     server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
     manager.inspect("another").await.unwrap();
@@ -153,7 +153,7 @@ async fn forbidden_key_fails_only_its_own_request_in_batch() {
 
 #[tokio::test]
 async fn cancelled_unsent_acquire_sends_no_release() {
-    /// How many acquires a connection has in flight. So many may be released in any case.
+    /// The maximum number of acquires in flight on a connection. Each of these may need a release.
     const IN_FLIGHT: usize = 4_096;
     let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
     let (server, locks) = (fixture.server().unwrap(), fixture.manager());

@@ -6,23 +6,23 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock, shield};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, LONG, free_soon, lease_here, ms, soon, threaded_runtime};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, LONG, current_lease, free_soon, ms, soon, threaded_runtime};
 use lock_tests::server::until_gone;
 use lock_tests::{
     DropPoint, Fixture, RedisServer, SOON, TIMEOUT, Topology, drop_at, drop_at_each_await, each_backend, each_topology,
     eventually, eventually_blocking, spawn,
 };
 
-use crate::support::CountsItsDrop;
+use crate::support::CountOnDrop;
 
 /// More drop points than a release has.
 const MANY: usize = 200;
-/// So that each request suspends its call.
+/// A round trip time that makes each request suspend its call.
 const RTT: Duration = Duration::from_millis(10);
 
 /// A body with five await points.
 async fn body(runs: &AtomicUsize) {
-    let _dropped = CountsItsDrop(runs);
+    let _dropped = CountOnDrop(runs);
     for _ in 0..4 {
         tokio::task::yield_now().await;
     }
@@ -41,8 +41,8 @@ async fn waiting(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockErro
     Ok(())
 }
 
-/// Drops `call` at each await, until one gets through. Each time the lock is free soon.
-async fn given_up_anywhere<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
+/// Cancels `call` at each await point in turn, and asserts that the lock becomes free each time.
+async fn cancel_at_each_await<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
     drop_at_each_await(call, async || free_soon(fixture.another_manager(), "job").await).await;
     free_soon(fixture.another_manager(), "job").await;
 }
@@ -51,7 +51,7 @@ async fn given_up_anywhere<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
 async fn run_cancelled_at_any_await_frees_lock() {
     each_backend(async |fixture| {
         let runs = AtomicUsize::new(0);
-        given_up_anywhere(&fixture, || fixture.manager().lock("job").ttl(LONG).run(body(&runs))).await;
+        cancel_at_each_await(&fixture, || fixture.manager().lock("job").ttl(LONG).run(body(&runs))).await;
     })
     .await;
 }
@@ -59,7 +59,7 @@ async fn run_cancelled_at_any_await_frees_lock() {
 #[tokio::test]
 async fn acquire_cancelled_at_any_await_frees_lock() {
     each_backend(async |fixture| {
-        given_up_anywhere(&fixture, || async {
+        cancel_at_each_await(&fixture, || async {
             drop(fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap());
         })
         .await;
@@ -88,8 +88,8 @@ async fn cancelled_call_frees_lock_on_every_topology() {
     each_topology(ms(20), async |fixture| {
         let runs = AtomicUsize::new(0);
         let locks = fixture.builder().default_ttl(LONG).connect().await.unwrap();
-        // It waits, because a dropped request may still be in flight; but not for the ttl of a lock
-        // that was left behind.
+        // This check waits, because a cancelled request may still be in flight. Its wait is far
+        // below the ttl of a leaked lock.
         let is_free = async || {
             fixture
                 .another_manager()
@@ -100,7 +100,7 @@ async fn cancelled_call_frees_lock_on_every_topology() {
                 .unwrap()
         };
         drop_at_each_await(|| waiting(&locks, &runs), &is_free).await.unwrap();
-        // This call does not wait, so a request of the one before may end it early with a conflict.
+        // This call does not wait, so it may conflict with a request of the previous call.
         let last = drop_at_each_await(|| annotated(&locks, &runs), &is_free).await;
         assert!(last.as_ref().err().is_none_or(LockError::is_conflict), "{last:?}");
         is_free().await;
@@ -116,7 +116,7 @@ async fn waiter_cancelled_during_release_does_not_keep_lock() {
             let manager = fixture.manager().clone();
             let waiting = spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
             tokio::task::yield_now().await;
-            // The release and the end of the waiter race.
+            // The release races with the cancellation of the waiter.
             let (released, ()) = tokio::join!(guard.release(), async { waiting.abort() });
             released.unwrap();
             let _ = waiting.await;
@@ -158,7 +158,7 @@ async fn tasks_aborted_at_any_time_free_their_locks() {
     .await;
 }
 
-/// One call, with keys of its own.
+/// The state of one call, which has keys of its own.
 #[derive(Clone)]
 struct Work {
     locks: LockManager,
@@ -217,7 +217,7 @@ async fn drop_and_check(
         ["a", "b"].map(|key| format!("{key}:{}", work.id)),
     );
     let case = format!("{name} at {point:?}, shielded: {is_shielded}");
-    // A call that waits finds its lock taken, until it is listed as a waiter or dropped.
+    // For a retrying call, another manager holds the lock until the call is queued or dropped.
     let mut holder = match name.starts_with("retry") {
         true => Some(other.lock(&*keys[0]).acquire().await.unwrap()),
         false => None,
@@ -315,7 +315,7 @@ fn runtime_dropped_during_acquire_frees_lock() {
 async fn cancelled_key_list_call_frees_all_keys_on_every_topology() {
     #[distributed_lock(keys = keys, on_conflict = "retry", ttl = "10m", wait = TIMEOUT, manager = locks)]
     async fn count_keys(locks: &LockManager, keys: &[&str]) -> Result<usize, LockError> {
-        Ok(lease_here().keys().len())
+        Ok(current_lease().keys().len())
     }
     each_topology(ms(2), async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());

@@ -11,14 +11,16 @@ use lock_tests::common::runtime;
 use lock_tests::server::unused_port;
 use lock_tests::{Authority, RedisServer, within};
 
-use crate::support::{ANSWER, works};
+use crate::support::{CALL_TIMEOUT, works};
 
 /// A password that no message may show.
 const SECRET: &str = "correct-horse";
 
-/// The error of a `connect` that must fail; answered in time, without the password.
+/// Asserts that `connect` fails in time without showing the password, and returns its error.
 async fn refused(url: &str) -> LockError {
-    let error = within(ANSWER, url, LockManager::connect(url)).await.expect_err(url);
+    let error = within(CALL_TIMEOUT, url, LockManager::connect(url))
+        .await
+        .expect_err(url);
     let mut texts = vec![error.to_string(), format!("{error:?}")];
     let mut source = error.source();
     while let Some(error) = source {
@@ -31,7 +33,7 @@ async fn refused(url: &str) -> LockError {
     error
 }
 
-/// The error's text names `part`, whatever the case.
+/// Asserts that the message contains `part`, ignoring case.
 fn names(error: &LockError, part: &str) {
     let text = error.to_string();
     assert!(
@@ -50,7 +52,7 @@ fn with_password() -> RedisServer {
 async fn non_redis_server_error_names_address() {
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = web.local_addr().unwrap().to_string();
-    // Ends with the test process; it holds nothing.
+    // This thread runs until the test process ends.
     std::thread::spawn(move || {
         for stream in web.incoming() {
             let Ok(mut stream) = stream else { continue };
@@ -63,7 +65,7 @@ async fn non_redis_server_error_names_address() {
 
 #[tokio::test]
 async fn unresolvable_host_error_names_host() {
-    // A label has at most 63 bytes: resolvers refuse it without asking anybody.
+    // A DNS label has at most 63 bytes, so the resolver fails without a query.
     let host = format!("{}.test", "h".repeat(64));
     names(&refused(&format!("redis://user:{SECRET}@{host}:6379")).await, &host);
 }
@@ -119,7 +121,7 @@ async fn url_database_is_used() {
 
 #[tokio::test]
 async fn connect_tries_every_address_of_host() {
-    // It listens on 127.0.0.1; localhost may be ::1 first.
+    // The server listens on 127.0.0.1, but localhost may resolve to ::1 first.
     let server = RedisServer::start();
     let url = format!("redis://localhost:{}", server.port());
     works(&LockManager::connect(&url).await.unwrap()).await;
@@ -134,10 +136,7 @@ async fn unix_url_connects_only_through_socket() {
     let clients = server.cli(&["CLIENT", "LIST"]);
     let ours = clients.lines().filter(|line| line.contains("user=default"));
     for client in ours {
-        assert!(
-            client.contains("redis.sock"),
-            "a connection that is no socket's: {client}"
-        );
+        assert!(client.contains("redis.sock"), "not a Unix socket: {client}");
     }
 }
 
@@ -172,7 +171,7 @@ async fn changed_password_is_unavailable_and_stays_hidden() {
     let manager = LockManager::connect(&url).await.unwrap();
     server.cli(&["CONFIG", "SET", "requirepass", "another"]);
     server.cli(&["CLIENT", "KILL", "USER", "default"]);
-    let error = within(ANSWER, "acquire", manager.lock("job").try_acquire())
+    let error = within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
@@ -184,7 +183,7 @@ async fn read_only_user_gets_unavailable() {
     let server = RedisServer::start_with(|config| {
         config.set("user", "default on nopass ~* &* +@read +@connection");
     });
-    // At `connect` or at the first lock; never a conflict.
+    // The error may come from `connect` or from the first acquire.
     let error = match LockManager::connect(&server.url()).await {
         Ok(manager) => manager.lock("job").try_acquire().await.unwrap_err(),
         Err(error) => error,
@@ -221,7 +220,7 @@ async fn valkey_schemes_are_aliases_of_redis_schemes() {
     let urls = servers.each_ref().map(|server| server.url().replace("redis", "valkey"));
     works(&LockManager::connect(&urls[0]).await.unwrap()).await;
     works(&LockManager::builder().redlock(urls).connect().await.unwrap()).await;
-    // Nothing is there: the scheme is known if it is tried.
+    // No server listens here. A connection error proves that the scheme was accepted.
     let port = unused_port();
     for scheme in [
         "valkey",
@@ -244,7 +243,7 @@ async fn valkey_schemes_are_aliases_of_redis_schemes() {
     }
 }
 
-/// A sentinel, and a master that it names by this port of this machine.
+/// Starts a sentinel that monitors the master at this local port.
 pub(crate) fn sentinel(master: u16, password: &str) -> RedisServer {
     RedisServer::start_with(|config| {
         config
@@ -327,7 +326,7 @@ async fn unknown_scheme_error_lists_known_schemes() {
         "redis+cluster://",
         "redlock://",
     ] {
-        assert!(text.contains(scheme), "it names {scheme}: {text}");
+        assert!(text.contains(scheme), "{scheme} is missing: {text}");
     }
 }
 

@@ -7,34 +7,38 @@ use lock_tests::common::LONG;
 use lock_tests::server::unused_port;
 use lock_tests::{Proxy, RedisServer, RedlockGroup, spawn, within};
 
-use crate::support::{ANSWER, read_only, works};
+use crate::support::{CALL_TIMEOUT, read_only, works};
 
 async fn refused(manager: &LockManager) -> LockError {
-    let error = within(ANSWER, "the call", manager.lock("job").try_acquire())
+    let error = within(CALL_TIMEOUT, "the call", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     error
 }
 
-/// What `connect` says at the same address, without what only an error of `connect` has around it.
-async fn told_by_connect(url: &str) -> String {
-    match within(ANSWER, "connect", LockManager::connect(url)).await.unwrap_err() {
+/// Returns the cause that an eager `connect` reports for `url`.
+async fn connect_error(url: &str) -> String {
+    match within(CALL_TIMEOUT, "connect", LockManager::connect(url))
+        .await
+        .unwrap_err()
+    {
         LockError::Unavailable { reason, .. } => reason,
         error => error.to_string(),
     }
 }
 
-/// Every call is refused with the text of `connect` until `mend` was called; then calls work.
-async fn is_refused_until(url: &str, mend: impl FnOnce()) {
+/// Asserts that calls fail with the same cause as `connect` until `repair` has run, and succeed
+/// afterwards.
+async fn assert_unavailable_until(url: &str, repair: impl FnOnce()) {
     let manager = LockManager::connect_lazy(url).unwrap();
-    let text = told_by_connect(url).await;
+    let text = connect_error(url).await;
     for _ in 0..3 {
         let error = refused(&manager).await.to_string();
         assert!(error.contains(&text), "{error}\nconnect says: {text}");
     }
     assert!(manager.inspect("job").await.unwrap_err().to_string().contains(&text));
-    mend();
+    repair();
     works(&manager).await;
 }
 
@@ -66,8 +70,8 @@ async fn calls_succeed_once_server_starts() {
     refused(&manager).await;
     let call = spawn(manager.lock("job").try_acquire());
     server.restart();
-    // One that was made before.
-    let guard = within(ANSWER, "the call", call).await.unwrap().unwrap();
+    // A call that started before the restart succeeds too.
+    let guard = within(CALL_TIMEOUT, "the call", call).await.unwrap().unwrap();
     guard.expect("the lock is free").release().await.unwrap();
     works(&manager).await;
 }
@@ -76,7 +80,7 @@ async fn calls_succeed_once_server_starts() {
 async fn calls_fail_until_replica_is_promoted() {
     let server = RedisServer::start();
     read_only(&server);
-    is_refused_until(&server.url(), || drop(server.cli(&["REPLICAOF", "NO", "ONE"]))).await;
+    assert_unavailable_until(&server.url(), || drop(server.cli(&["REPLICAOF", "NO", "ONE"]))).await;
 }
 
 #[tokio::test]
@@ -84,7 +88,7 @@ async fn calls_fail_until_password_is_accepted() {
     let server = RedisServer::start();
     server.user("locker", "old", &["~*", "&*", "+@all"]);
     let url = server.url_with("locker:new@", "");
-    is_refused_until(&url, || server.user("locker", "new", &["~*", "&*", "+@all"])).await;
+    assert_unavailable_until(&url, || server.user("locker", "new", &["~*", "&*", "+@all"])).await;
 }
 
 #[tokio::test]
@@ -97,8 +101,8 @@ async fn server_is_checked_only_once_across_reconnects() {
     }
     proxy.cut();
     works(&manager).await;
-    let asked = server.cli(&["INFO", "commandstats"]);
-    assert!(asked.contains("cmdstat_info:calls=1,"), "{asked}");
+    let stats = server.cli(&["INFO", "commandstats"]);
+    assert!(stats.contains("cmdstat_info:calls=1,"), "{stats}");
 }
 
 #[tokio::test]

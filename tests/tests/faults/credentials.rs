@@ -10,9 +10,9 @@ use lock_tests::common::LONG;
 use lock_tests::{ClusterGroup, RedisServer, TIMEOUT, eventually, spawn, within};
 
 use crate::connect::sentinel;
-use crate::support::{ANSWER, works};
+use crate::support::{CALL_TIMEOUT, works};
 
-/// A place where a password is kept that changes.
+/// A password store that counts its reads.
 #[derive(Clone)]
 struct Vault(Arc<(Mutex<String>, AtomicUsize)>);
 
@@ -25,7 +25,7 @@ impl Vault {
         password.clone_into(&mut self.0.0.lock().unwrap());
     }
 
-    fn asked(&self) -> usize {
+    fn reads(&self) -> usize {
         self.0.1.load(Ordering::SeqCst)
     }
 
@@ -41,11 +41,11 @@ impl Vault {
     }
 }
 
-/// Nobody but the user of [`Vault::builder`] gets in, and only with this password.
+/// Allows only the user of [`Vault::builder`] to log in, and only with this password.
 fn protect(server: &RedisServer, password: &str) {
     server.user("locker", password, &["~*", "&*", "+@all"]);
     server.cli(&["ACL", "SETUSER", "default", "off"]);
-    // Who is in stays in, otherwise.
+    // Existing connections would otherwise stay authenticated.
     for user in ["locker", "default"] {
         server.cli(&["CLIENT", "KILL", "USER", user]);
     }
@@ -71,9 +71,9 @@ async fn call_retries_until_callback_returns_new_password() {
     let manager = vault.builder(&server.url()).connect().await.unwrap();
     works(&manager).await;
     protect(&server, "second");
-    let asked = vault.asked();
+    let before = vault.reads();
     let change = async {
-        eventually("the old password was fetched", TIMEOUT, async || vault.asked() > asked).await;
+        eventually("the old password was fetched", TIMEOUT, async || vault.reads() > before).await;
         vault.change("second");
     };
     tokio::join!(works(&manager), change);
@@ -92,7 +92,7 @@ async fn subscription_connection_uses_credentials() {
     })
     .await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiting).await.unwrap().unwrap());
+    drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -130,9 +130,9 @@ async fn every_cluster_node_receives_credentials() {
     }
 }
 
-/// The error of a `connect` whose credentials cannot be had.
+/// Asserts that `connect` fails as unavailable, and returns the message.
 async fn refused(builder: LockManagerBuilder) -> String {
-    let error = within(ANSWER, "connect", builder.connect()).await.unwrap_err();
+    let error = within(CALL_TIMEOUT, "connect", builder.connect()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     error.to_string()
 }
@@ -147,8 +147,8 @@ async fn failing_or_panicking_callback_returns_unavailable() {
     });
     let text = refused(failing).await;
     assert!(text.contains("credentials") && text.contains("invalid digit"), "{text}");
-    type Answer = Result<(String, String), Box<dyn Error + Send + Sync>>;
-    let text = refused(builder().credentials(|| async { panic!("no vault") as Answer })).await;
+    type Credentials = Result<(String, String), Box<dyn Error + Send + Sync>>;
+    let text = refused(builder().credentials(|| async { panic!("no vault") as Credentials })).await;
     assert!(text.contains("credentials") && text.contains("panicked"), "{text}");
 }
 
@@ -185,7 +185,7 @@ async fn cluster_connects_despite_slow_callback() {
     for node in cluster.nodes() {
         protect(node, "first");
     }
-    // Longer than opening a connection may take.
+    // The callback takes longer than the connect timeout.
     let slow = async || {
         tokio::time::sleep(Duration::from_secs(4)).await;
         Ok(("locker", "first"))
@@ -201,7 +201,7 @@ async fn call_with_outdated_password_names_credentials_in_error() {
     let manager = vault.builder(&server.url()).connect().await.unwrap();
     works(&manager).await;
     protect(&server, "second");
-    let call = within(ANSWER, "the refusal", manager.lock("job").try_acquire()).await;
+    let call = within(CALL_TIMEOUT, "the refusal", manager.lock("job").try_acquire()).await;
     let error = call.unwrap_err();
     assert!(error.is_unavailable());
     assert!(error.to_string().contains("`credentials`"), "{error}");
@@ -221,6 +221,6 @@ async fn callback_runs_at_most_once_per_second_during_outage() {
             .acquire()
     });
     assert!(futures_util::future::join_all(calls).await.iter().all(Result::is_err));
-    let asked = vault.asked() as u64;
-    assert!((2..=began.elapsed().as_secs() + 1).contains(&asked), "{asked}");
+    let reads = vault.reads() as u64;
+    assert!((2..=began.elapsed().as_secs() + 1).contains(&reads), "{reads}");
 }

@@ -15,8 +15,8 @@ async fn next(manager: &LockManager) -> Fence {
     fence
 }
 
-/// Holds the lock, lets `fault` happen, holds it again: by the same manager, and by a new one.
-async fn fences_grow_across(mut fault: impl FnMut(&mut RedisServer)) {
+/// Asserts that fencing tokens increase across `fault`, both for an existing and for a new manager.
+async fn assert_tokens_increase_across(mut fault: impl FnMut(&mut RedisServer)) {
     let (mut server, manager) = redis().await;
     let mut last = next(&manager).await;
     for _ in 0..3 {
@@ -32,7 +32,7 @@ async fn fences_grow_across(mut fault: impl FnMut(&mut RedisServer)) {
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_flushall() {
-    fences_grow_across(|server| {
+    assert_tokens_increase_across(|server| {
         server.cli(&["FLUSHALL"]);
     })
     .await;
@@ -40,7 +40,7 @@ async fn fencing_tokens_increase_after_flushall() {
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_script_flush() {
-    fences_grow_across(|server| {
+    assert_tokens_increase_across(|server| {
         server.cli(&["SCRIPT", "FLUSH"]);
     })
     .await;
@@ -48,12 +48,12 @@ async fn fencing_tokens_increase_after_script_flush() {
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_restart_without_persistence() {
-    fences_grow_across(RedisServer::restart).await;
+    assert_tokens_increase_across(RedisServer::restart).await;
 }
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_failover_to_empty_server() {
-    // The second server knows nothing of the first: a replica that nothing had reached.
+    // The second server stands for a promoted replica that had received no data.
     let (first, second) = (RedisServer::start(), RedisServer::start());
     let mut last = Fence::from(0);
     for _ in 0..3 {
@@ -68,7 +68,7 @@ async fn fencing_tokens_increase_after_failover_to_empty_server() {
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_burst_and_flushall() {
-    // Many holds in little time, then the counter is lost: the clock must not be behind them.
+    // After the flush the counter restarts from the clock, so a burst must not outrun the clock.
     let (server, manager) = redis().await;
     let mut last = Fence::from(0);
     for _ in 0..500 {
@@ -79,7 +79,7 @@ async fn fencing_tokens_increase_after_burst_and_flushall() {
     assert!(fence > last, "{fence} after {last}");
 }
 
-/// A lease that is renewed ten times a second, so that what happens to its key is noticed soon.
+/// Acquires a lease that renews ten times a second, so it notices changes to its key quickly.
 async fn watched(manager: &LockManager) -> LockGuard {
     let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(100));
     request.acquire().await.unwrap()
@@ -114,7 +114,7 @@ async fn lease_is_lost_when_key_is_evicted() {
     let guard = watched(&manager).await;
     server.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    // A command that needs memory makes the server look for some.
+    // A write makes the server evict keys.
     let _ = server.try_cli(&["SET", "another", "a"]);
     assert!(!server.exists("lock:job"), "nothing was evicted");
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
@@ -201,5 +201,5 @@ async fn fencing_token_rejects_write_of_stale_holder() {
         .await
         .unwrap();
     assert!(write(next.fence()));
-    assert!(!write(sleeper.fence()), "the one who lost gets through");
+    assert!(!write(sleeper.fence()), "the stale write was accepted");
 }

@@ -9,12 +9,12 @@ use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, ms, soon};
 use lock_tests::{RedisServer, SOON, TIMEOUT, each_backend, spawn, until_waited_for, within};
 use tokio::task::JoinHandle;
 
-use crate::support::{CountsItsDrop, redis};
+use crate::support::{CountOnDrop, redis};
 
-/// Of the functions here.
+/// The ttl of the annotated functions in this file.
 const TTL: Duration = Duration::from_secs(2);
-/// Long enough that its drift (82 ms), by which a lease is lost before its key goes, is longer than
-/// a loaded machine is late.
+/// A lease expires before its key by the drift allowance. With this ttl that is 82 ms, enough for a
+/// busy machine.
 const SLOW_TTL: Duration = Duration::from_secs(8);
 
 /// How a call ended.
@@ -24,7 +24,7 @@ enum End {
     Compensated(LostReason),
 }
 
-/// Ends after the ttl, if anybody polls it then.
+/// Pauses the server, and then runs for twice the ttl.
 async fn longer_than_the_ttl(server: &RedisServer) {
     server.pause();
     let start = Instant::now();
@@ -35,7 +35,7 @@ async fn longer_than_the_ttl(server: &RedisServer) {
 
 #[distributed_lock(key = "job", ttl = "2s", manager = locks)]
 async fn aborted(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
-    let _dropped = CountsItsDrop(drops);
+    let _dropped = CountOnDrop(drops);
     longer_than_the_ttl(server).await;
     Ok(End::Finished)
 }
@@ -49,7 +49,7 @@ async fn continued(locks: &LockManager, server: &RedisServer) -> Result<(End, bo
 
 #[distributed_lock(key = "job", ttl = "2s", manager = locks, compensate = undo(drops, &reason))]
 async fn compensated(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
-    let _dropped = CountsItsDrop(drops);
+    let _dropped = CountOnDrop(drops);
     longer_than_the_ttl(server).await;
     Ok(End::Finished)
 }
@@ -102,14 +102,11 @@ async fn busy_body_is_not_polled_after_ttl_while_server_hangs() {
             tokio::task::yield_now().await;
         }
     });
-    // A body that is ready all the time must not keep the loss from being seen either.
+    // A body that is always ready must not hide the loss.
     let lost: Result<(), LockError> = within(TTL + SOON, "the call", run).await;
     assert!(lost.unwrap_err().is_lost());
     let polled_for = *last_poll.lock().unwrap() - *acquired.lock().unwrap();
-    assert!(
-        polled_for <= TTL,
-        "polled {polled_for:?} after it acquired, ttl {TTL:?}"
-    );
+    assert!(polled_for <= TTL, "polled after {polled_for:?}");
 }
 
 #[tokio::test]
@@ -137,33 +134,29 @@ async fn unrenewed_holder_loses_only_its_own_permit() {
     .await;
 }
 
-/// Takes the lock, then lets `fault` happen. The loss is told, not before the lease's time, and
-/// nobody who looks when one ttl is over finds it held, however late this test itself gets the
-/// processor.
-async fn is_lost_on_time(fault: impl FnOnce(&mut RedisServer)) {
+/// Acquires the lock and injects `fault`. Asserts that the lease expires no earlier than half of
+/// its ttl, and is not held after the full ttl.
+async fn assert_expires_on_time(fault: impl FnOnce(&mut RedisServer)) {
     let (mut server, manager) = redis().await;
     let guard = manager.lock("job").ttl(SLOW_TTL).acquire().await.unwrap();
     let acquired = Instant::now();
     fault(&mut server);
     let lease = guard.lease().clone();
-    let looks = spawn(async move {
+    let check = spawn(async move {
         tokio::time::sleep_until((acquired + SLOW_TTL).into()).await;
-        assert!(!lease.is_held(), "held when its ttl {SLOW_TTL:?} is over");
+        assert!(!lease.is_held(), "still held after its ttl");
     });
     let reason = within(SLOW_TTL + TIMEOUT, "the loss", guard.lease().lost()).await;
-    looks.await.unwrap();
+    check.await.unwrap();
     let after = acquired.elapsed();
     assert_eq!(reason, LostReason::Expired);
-    assert!(
-        after >= SLOW_TTL / 2,
-        "lost {after:?} after it was acquired, although the ttl is {SLOW_TTL:?}"
-    );
+    assert!(after >= SLOW_TTL / 2, "lost after only {after:?}");
 }
 
-/// Notes when it is dropped.
-struct NotesItsDrop<'a>(&'a Mutex<Option<Instant>>);
+/// Records the time of its drop.
+struct RecordDropTime<'a>(&'a Mutex<Option<Instant>>);
 
-impl Drop for NotesItsDrop<'_> {
+impl Drop for RecordDropTime<'_> {
     fn drop(&mut self) {
         *self.0.lock().unwrap() = Some(Instant::now());
     }
@@ -171,12 +164,12 @@ impl Drop for NotesItsDrop<'_> {
 
 #[tokio::test]
 async fn lease_expires_on_time_when_server_hangs() {
-    is_lost_on_time(|server| server.pause()).await;
+    assert_expires_on_time(|server| server.pause()).await;
 }
 
 #[tokio::test]
 async fn lease_expires_on_time_when_server_is_killed() {
-    is_lost_on_time(RedisServer::kill).await;
+    assert_expires_on_time(RedisServer::kill).await;
 }
 
 #[tokio::test]
@@ -184,7 +177,7 @@ async fn body_is_dropped_on_time_when_server_hangs() {
     let (server, manager) = redis().await;
     let (acquired, dropped) = (Mutex::new(None), Mutex::new(None));
     let run = manager.lock("job").ttl(SLOW_TTL).run(async {
-        let _body = NotesItsDrop(&dropped);
+        let _body = RecordDropTime(&dropped);
         *acquired.lock().unwrap() = Some(Instant::now());
         server.pause();
         std::future::pending::<()>().await;

@@ -9,7 +9,7 @@ use lock_tests::common::{LONG, ms};
 use lock_tests::{ClusterGroup, Fixture, Proxy, SOON, TIMEOUT, Topology, eventually, within};
 use tokio::time::sleep;
 
-use crate::support::{ANSWER, behind_proxy, read_only, redis};
+use crate::support::{CALL_TIMEOUT, behind_proxy, read_only, redis};
 
 async fn try_lock(locks: &LockManager, key: &str) -> Result<(), LockError> {
     let guard = locks.lock(key).try_acquire().await?;
@@ -31,7 +31,7 @@ fn until_open(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
         // The ttl is short, because the release after a lost reply is retried for one ttl.
         let call = async || locks.lock(key).ttl(SOON).try_acquire().await.unwrap_err().to_string();
         while !call().await.contains("so this one was not sent") {}
-        assert!(began.elapsed() >= ANSWER);
+        assert!(began.elapsed() >= CALL_TIMEOUT);
     })
 }
 
@@ -107,7 +107,7 @@ async fn calls_fail_fast_until_server_accepts_writes() {
         sleep(ms(50)).await;
     }
     server.cli(&["REPLICAOF", "NO", "ONE"]);
-    eventually("calls work again", ANSWER, async || {
+    eventually("calls work again", CALL_TIMEOUT, async || {
         try_lock(&locks, "cache").await.is_ok()
     })
     .await;
@@ -138,7 +138,7 @@ async fn dead_cluster_node_does_not_fail_calls_to_other_nodes() {
     let [dead, alive] = [0, 1].map(|node| cluster.key_on(node, "lock:").replace("lock:", ""));
     refuse(cluster.proxy(0), true);
     // Calls that wait and calls that do not wait start the probes in different ways.
-    for waits in [vec![ANSWER + SOON * 2], vec![Duration::ZERO; 2]] {
+    for waits in [vec![CALL_TIMEOUT + SOON * 2], vec![Duration::ZERO; 2]] {
         for wait in waits {
             let failed = locks.lock(dead.as_str()).wait(wait).acquire().await;
             assert!(failed.unwrap_err().is_unavailable());

@@ -12,14 +12,14 @@ use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn};
 const FLAPPING: Duration = Duration::from_secs(4);
 const KEYS: usize = 3;
 
-/// Holds locks over and over until `end`; counts its holds.
+/// Acquires locks in a loop until `end` is set. Returns the number of completed bodies.
 async fn holds(manager: LockManager, number: usize, end: Arc<AtomicBool>, inside: Arc<[AtomicU32; KEYS]>) -> u32 {
     let mut held = 0;
     let mut key = number;
     while !end.load(Ordering::SeqCst) {
         key = (key + 1) % KEYS;
         let body = async {
-            assert_eq!(inside[key].fetch_add(1, Ordering::SeqCst), 0, "two are inside");
+            assert_eq!(inside[key].fetch_add(1, Ordering::SeqCst), 0, "two bodies run at once");
             tokio::time::sleep(ms(1)).await;
             inside[key].fetch_sub(1, Ordering::SeqCst);
         };
@@ -31,8 +31,8 @@ async fn holds(manager: LockManager, number: usize, end: Arc<AtomicBool>, inside
     held
 }
 
-/// Lets `flap` happen again and again while four tasks use the network and four do not.
-async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
+/// Calls `flap` repeatedly while four tasks connect through the proxy and four connect directly.
+async fn assert_exclusion(flap: impl Fn(&Proxy, u32)) -> Proxy {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let near = LockManager::connect(&server.url()).await.unwrap();
@@ -50,7 +50,7 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
     eventually("the network flapped for a while", FLAPPING + TIMEOUT, async || {
         round += 1;
         flap(&proxy, round);
-        // The rhythm of the fault, not a wait for anything.
+        // This sleep sets the pace of the faults.
         tokio::time::sleep(ms(20)).await;
         start.elapsed() > FLAPPING
     })
@@ -62,7 +62,7 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
         held.push(task.await.unwrap());
     }
 
-    // With a ttl of ten minutes, one orphan would have stopped them all.
+    // The ttl is ten minutes, so a leaked lock would have blocked all tasks.
     assert!(held.iter().sum::<u32>() > 10, "{held:?}");
     eventually("all are free", TIMEOUT, async || {
         server.cli(&["KEYS", "lock:job:*"]).is_empty()
@@ -73,7 +73,7 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusion_holds_while_connections_are_cut() {
-    let proxy = two_are_never_inside(|proxy, round| {
+    let proxy = assert_exclusion(|proxy, round| {
         if round % 5 == 0 {
             proxy.cut();
         }
@@ -84,20 +84,19 @@ async fn exclusion_holds_while_connections_are_cut() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusion_holds_while_replies_are_lost() {
-    let proxy = two_are_never_inside(|proxy, _| proxy.lose_reply_to("lock:job")).await;
+    let proxy = assert_exclusion(|proxy, _| proxy.lose_reply_to("lock:job")).await;
     assert!(proxy.lost_replies() > 10, "{} lost replies", proxy.lost_replies());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusion_holds_while_network_stalls_briefly() {
-    two_are_never_inside(|proxy, round| if round % 20 < 10 { proxy.freeze() } else { proxy.thaw() }).await;
+    assert_exclusion(|proxy, round| if round % 20 < 10 { proxy.freeze() } else { proxy.thaw() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusion_holds_while_network_stalls_longer_than_wait() {
-    // Calls are cancelled meanwhile; what they sent arrives later, from several connections
-    // concurrently.
-    two_are_never_inside(|proxy, round| match round {
+    // Calls time out during the stall. Their requests arrive later, on several connections at once.
+    assert_exclusion(|proxy, round| match round {
         10 => proxy.freeze(),
         170 => proxy.thaw(),
         _ => {}

@@ -46,7 +46,7 @@ fn dropped_server_stops_and_removes_its_folder() {
 
 #[test]
 fn child_process_dies_with_parent() {
-    // A shell stands for the test process: what it starts the way we do goes when it is killed.
+    // The shell stands in for the test process: killing it must also kill its child.
     let Some(setpriv) = process::find_program("setpriv") else {
         println!("skipped: setpriv (util-linux) is not installed");
         return;

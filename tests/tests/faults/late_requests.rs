@@ -7,11 +7,11 @@ use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::common::{LONG, ms};
 use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, behind_proxy, wakeup_channel};
+use crate::support::{CALL_TIMEOUT, behind_proxy, wakeup_channel};
 
-/// The request of the first attempt is held back; the second one, on another connection, is
-/// granted; `end` ends that hold; then the first request arrives.
-async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, LockGuard)) {
+/// The proxy holds back the first acquire, and a retry on another connection succeeds. `end` ends
+/// that lease. Then the first acquire arrives, and must leave no lock.
+async fn deliver_first_acquire_after(end: impl AsyncFnOnce(&RedisServer, LockGuard)) {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();
     let request = manager.lock("job").ttl(Duration::from_secs(30));
@@ -25,11 +25,11 @@ async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, Loc
     eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
     let before = server.last_fence_id();
     proxy.let_through();
-    eventually("the late request is carried out", TIMEOUT, async || {
+    eventually("the late request is applied", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
-    eventually("the late lock is gone again", ANSWER, async || {
+    eventually("the late lock is released", CALL_TIMEOUT, async || {
         !server.exists("lock:job")
     })
     .await;
@@ -37,17 +37,17 @@ async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, Loc
 
 #[tokio::test]
 async fn acquire_arriving_after_release_leaves_no_lock() {
-    the_first_attempt_arrives_after(async |_, guard| guard.release().await.unwrap()).await;
+    deliver_first_acquire_after(async |_, guard| guard.release().await.unwrap()).await;
 }
 
 #[tokio::test]
 async fn acquire_arriving_after_guard_drop_leaves_no_lock() {
-    the_first_attempt_arrives_after(async |_, guard| drop(guard)).await;
+    deliver_first_acquire_after(async |_, guard| drop(guard)).await;
 }
 
 #[tokio::test]
 async fn acquire_arriving_after_lost_lease_leaves_no_lock() {
-    the_first_attempt_arrives_after(async |server, guard| {
+    deliver_first_acquire_after(async |server, guard| {
         server.cli(&["DEL", "lock:job"]);
         within(TIMEOUT, "the loss", guard.lease().lost()).await;
         drop(guard);
@@ -63,19 +63,19 @@ async fn acquire_arriving_after_cancellation_leaves_no_lock() {
     let acquire = manager.lock("job").ttl(LONG).acquire();
     tokio::select! {
         _ = acquire => panic!("nothing passes"),
-        () = eventually("the request is on its way", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
+        () = eventually("the request is sent", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
     }
-    // The clearing up cannot pass either, so it takes another connection.
-    eventually("it is cleared up on another connection", TIMEOUT, async || {
+    // The first connection is blocked, so the cleanup needs another one.
+    eventually("the cleanup uses another connection", TIMEOUT, async || {
         proxy.connections() > connections && proxy.requests_with("lock:job") >= 2
     })
     .await;
     proxy.let_through();
-    eventually("the late request is carried out", TIMEOUT, async || {
+    eventually("the late request is applied", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
-    eventually("the late lock is gone again", ANSWER, async || {
+    eventually("the late lock is released", CALL_TIMEOUT, async || {
         !server.exists("lock:job")
     })
     .await;
@@ -103,17 +103,18 @@ async fn late_renewal_does_not_shorten_newer_renewal() {
     futures_util::future::join_all(Topology::ALL.map(test)).await;
 }
 
-/// Shuts the manager down while its acquire is on its way to a server that is slow by 0.7 s. Gives
-/// the server, and what the caller of the acquire got.
-async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError>) {
-    /// Longer than a shutdown without grace waits for bodies, shorter than it waits for releases.
+/// Shuts the manager down while its acquire waits for a paused server. Returns the server and the
+/// result of the acquire.
+async fn shut_down_during_acquire() -> (RedisServer, Result<(), LockError>) {
+    /// A shutdown with a zero grace period waits less than this for bodies, but longer for
+    /// releases.
     const SLOW: Duration = ms(700);
     let (server, proxy, manager) = behind_proxy().await;
     let before = server.last_fence_id();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).acquire();
     let acquiring = spawn(async move { acquire.await.map(drop) });
-    eventually("the request is on its way", TIMEOUT, async || {
+    eventually("the request is sent", TIMEOUT, async || {
         proxy.requests_with("lock:job") == 1
     })
     .await;
@@ -121,10 +122,10 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
     let early = tokio::time::timeout(SLOW, shutdown.as_mut()).await;
     server.resume();
     if early.is_err() {
-        within(ANSWER, "the shutdown", shutdown).await;
+        within(CALL_TIMEOUT, "the shutdown", shutdown).await;
     }
-    let acquired = within(ANSWER, "the acquire", acquiring).await.unwrap();
-    eventually("the request is carried out", TIMEOUT, async || {
+    let acquired = within(CALL_TIMEOUT, "the acquire", acquiring).await.unwrap();
+    eventually("the request is applied", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
@@ -133,14 +134,11 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
 
 #[tokio::test]
 async fn shutdown_during_acquire_returns_shut_down_and_leaves_no_lock() {
-    let (server, acquired) = a_shutdown_overtakes_an_acquire().await;
+    let (server, acquired) = shut_down_during_acquire().await;
     let error = acquired.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
-    assert!(
-        !server.exists("lock:job"),
-        "left behind, with nobody to clear it up before its ttl is over"
-    );
+    assert!(!server.exists("lock:job"), "the lock was leaked");
 }
 
 #[tokio::test]
@@ -151,8 +149,9 @@ async fn acquire_arriving_during_shutdown_leaves_no_lock() {
         .await
         .unwrap();
     guard.release().await.unwrap();
-    // Two attempts, the release, and the second deletion after it: so the first one was answered.
-    eventually("a deletion was answered", TIMEOUT, async || {
+    // The requests are two acquires, the release, and two cleanups. The second cleanup shows that
+    // the first one got its reply.
+    eventually("a cleanup got its reply", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= 5
     })
     .await;
@@ -160,12 +159,12 @@ async fn acquire_arriving_during_shutdown_leaves_no_lock() {
     let mut shutdown = pin!(manager.shutdown(Duration::ZERO));
     let early = tokio::time::timeout(ms(500), shutdown.as_mut()).await;
     proxy.let_through();
-    eventually("the late request is carried out", TIMEOUT, async || {
+    eventually("the late request is applied", TIMEOUT, async || {
         server.last_fence_id() != before
     })
     .await;
     assert!(early.is_err(), "the shutdown did not wait for the late request");
-    within(ANSWER, "the shutdown", shutdown).await;
+    within(CALL_TIMEOUT, "the shutdown", shutdown).await;
     assert!(!server.exists("lock:job"));
 }
 
@@ -174,11 +173,11 @@ async fn resent_force_release_does_not_affect_next_holder() {
     let (server, proxy, operator) = behind_proxy().await;
     let direct = LockManager::connect(server.url()).await.unwrap();
     let first = direct.lock("job").ttl(LONG).acquire().await.unwrap();
-    // The server knows every script of a forced release.
+    // Loads the scripts of `force_release` into the server.
     let _another = direct.lock("another").ttl(LONG).acquire().await.unwrap();
     assert!(operator.force_release("another").await.unwrap());
-    // What names the channel of those who wait is the release; it is carried out, the operator does
-    // not hear of it, and what it sends then is under way for a while.
+    // Only the release request contains the wake-up channel. The server applies it, the proxy drops
+    // the reply, and the retry is held back.
     let release = wakeup_channel("job");
     proxy.lose_reply_and_freeze(&release);
     let forced = spawn(async move { operator.force_release("job").await });
@@ -189,12 +188,12 @@ async fn resent_force_release_does_not_affect_next_holder() {
     })
     .await;
     proxy.thaw();
-    match within(ANSWER, "the forced release", forced).await.unwrap() {
+    match within(CALL_TIMEOUT, "the forced release", forced).await.unwrap() {
         Ok(there_was_one) => assert!(there_was_one),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
     proxy.assert_lost_replies(1).await;
     until_renewed(next.lease()).await;
-    next.release().await.expect("the next holder's lock is its own");
+    next.release().await.expect("the next holder still has its lock");
     drop(first);
 }

@@ -13,7 +13,7 @@ use lock_tests::{
 
 const TTL: Duration = Duration::from_secs(60);
 
-async fn far_away() -> (RedisServer, Proxy, LockManager) {
+async fn with_latency() -> (RedisServer, Proxy, LockManager) {
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(50));
     let manager = LockManager::connect(proxy.url()).await.unwrap();
@@ -24,7 +24,7 @@ async fn far_away() -> (RedisServer, Proxy, LockManager) {
 
 #[tokio::test]
 async fn acquire_and_release_take_one_round_trip_each() {
-    let (_server, proxy, manager) = far_away().await;
+    let (_server, proxy, manager) = with_latency().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     assert_eq!(proxy.requests_with("lock:job"), 1);
     guard.release().await.unwrap();
@@ -33,7 +33,7 @@ async fn acquire_and_release_take_one_round_trip_each() {
 
 #[tokio::test]
 async fn uncontended_run_sends_only_two_requests() {
-    let (server, proxy, manager) = far_away().await;
+    let (server, proxy, manager) = with_latency().await;
     let before = proxy.requests_with("");
     manager.lock("job").ttl(LONG).run(async {}).await.unwrap();
     eventually("the release has arrived", TIMEOUT, async || !server.exists("lock:job")).await;
@@ -80,10 +80,10 @@ async fn extend_resets_ttl_locally_and_on_server() {
             on_server().await < TTL - ms(1_000)
         })
         .await;
-        let (before, asked) = (guard.lease().remaining(), Instant::now());
+        let (before, sent) = (guard.lease().remaining(), Instant::now());
         guard.extend().await.unwrap();
-        assert!(guard.lease().remaining() + asked.elapsed() > before + ms(500));
-        assert!(on_server().await + asked.elapsed() > TTL - ms(500));
+        assert!(guard.lease().remaining() + sent.elapsed() > before + ms(500));
+        assert!(on_server().await + sent.elapsed() > TTL - ms(500));
         guard.release().await.unwrap();
     };
     tokio::join!(each_backend(&test), each_topology(ms(40), &test));

@@ -181,14 +181,14 @@ async fn tick_is_retried_after_error_panic_and_lost_lease() {
             runs.add();
             match runs.get() {
                 1 => Err("no space left"),
-                2 => panic!("this run panics because the test wants it to"),
+                2 => panic!("this run panics on purpose"),
                 3 => {
                     assert!(locks.force_release("sweep").await.unwrap());
                     pending().await
                 }
                 _ => {
                     assert!(current().unwrap().is_held());
-                    gate.entered_and_open();
+                    gate.signal();
                     Ok(())
                 }
             }
@@ -207,11 +207,11 @@ async fn tick_is_retried_after_error_panic_and_lost_lease() {
 #[tokio::test]
 async fn crashed_attempts_back_off_and_are_limited_across_replicas() {
     each_backend(async |fixture| {
-        // The replica ends in the middle of its run, and tells the server nothing about it.
+        // Dropping the job in the middle of a run simulates a crash.
         let crashes = async |locks: &LockManager| {
             let gate = Gate::default();
             let job = locks.lock("sweep").attempts(2).every(DECADES, async |_| {
-                gate.entered_and_open();
+                gate.signal();
                 pending::<Result<(), Infallible>>().await
             });
             tokio::select! {

@@ -4,17 +4,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, held, lease_here, ms, threaded_runtime};
+use lock_tests::common::{BELOW_DEFAULT_WAIT, current_lease, held, ms, threaded_runtime};
 use lock_tests::{Fixture, RedisServer, each_backend, eventually};
 use tokio::runtime::Runtime;
 
-/// Short, because the test has to block for longer.
+/// The ttl is short, because the test must block for longer than it.
 const TTL: Duration = ms(1500);
 const BLOCKED: Duration = ms(4000);
 
-/// Every worker of `runtime` is paused for longer than the ttl; the lock's key is there all the
-/// time, and the lease is held afterwards.
-fn a_lease_is_kept_while_all_workers_are_blocked(runtime: &Runtime, workers: usize) {
+/// Blocks all workers of `runtime` for longer than the ttl. The key must exist throughout, and the
+/// lease must still be held.
+fn assert_lease_survives_blocked_workers(runtime: &Runtime, workers: usize) {
     let server = RedisServer::start();
     let guard = runtime.block_on(async {
         let manager = LockManager::connect(&server.url()).await.unwrap();
@@ -36,7 +36,7 @@ fn a_lease_is_kept_while_all_workers_are_blocked(runtime: &Runtime, workers: usi
 
 #[test]
 fn lease_survives_all_workers_blocked_beyond_ttl() {
-    a_lease_is_kept_while_all_workers_are_blocked(&threaded_runtime(), 2);
+    assert_lease_survives_blocked_workers(&threaded_runtime(), 2);
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn body_longer_than_ttl_excludes_other_callers() {
     async fn long(locks: &LockManager) -> Result<Instant, LockError> {
         let begun = Instant::now();
         while begun.elapsed() < TTL + ms(600) {
-            assert!(lease_here().is_held());
+            assert!(current_lease().is_held());
             tokio::time::sleep(ms(10)).await;
         }
         Ok(Instant::now())
@@ -77,7 +77,7 @@ async fn lease_survives_body_that_blocks_thread_beyond_ttl() {
     async fn blocks(locks: &LockManager) -> Result<bool, LockError> {
         // Blocks the only thread of this runtime.
         std::thread::sleep(ms(3600));
-        Ok(lease_here().is_held())
+        Ok(current_lease().is_held())
     }
     each_backend(async |fixture: Fixture| assert!(blocks(fixture.manager()).await.unwrap())).await;
 }
@@ -100,7 +100,7 @@ async fn hundred_leases_stay_held_beyond_ttl() {
             assert!(guards.iter().all(|guard| guard.lease().is_held()));
             tokio::time::sleep(ms(20)).await;
         }
-        // One after the other: each has a second for its reply, also on a busy machine.
+        // Releases one at a time, so that no request times out on a busy machine.
         for guard in guards {
             guard.release().await.unwrap();
         }

@@ -8,20 +8,20 @@ use lock_runtime::LockManager;
 use lock_tests::common::{LONG, ms};
 use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, Policy, behind_proxy, full};
+use crate::support::{CALL_TIMEOUT, Policy, behind_proxy, full};
 
 async fn is_free_soon(server: &RedisServer, key: &str) {
     let key = full(key);
     eventually(&format!("{key} is gone"), SOON, async || !server.exists(&key)).await;
 }
 
-/// Loses the reply to an acquire under `policy`: the body runs once under a lease that is really
-/// held, or there is an error; afterwards the lock is free, long before its ttl.
-async fn the_reply_to_an_acquire_is_lost(policy: Policy) {
+/// Drops the reply to an acquire. Either the body runs once or the call fails as unavailable; in
+/// both cases the lock is free long before its ttl.
+async fn lose_acquire_reply(policy: Policy) {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.lose_reply_to(&full(policy.key()));
     let runs = AtomicUsize::new(0);
-    let result = within(policy.answers_within(), "the call", policy.call(&manager, &runs)).await;
+    let result = within(policy.time_limit(), "the call", policy.call(&manager, &runs)).await;
     proxy.assert_lost_replies(1).await;
     match result {
         Ok(()) => assert_eq!(runs.load(Ordering::SeqCst), 1),
@@ -36,7 +36,7 @@ async fn the_reply_to_an_acquire_is_lost(policy: Policy) {
 #[tokio::test]
 async fn lost_acquire_reply_leaves_no_lock_under_any_policy() {
     for policy in Policy::ALL {
-        the_reply_to_an_acquire_is_lost(policy).await;
+        lose_acquire_reply(policy).await;
     }
 }
 
@@ -45,7 +45,7 @@ async fn lost_acquire_reply_after_script_flush_leaves_no_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     server.cli(&["SCRIPT", "FLUSH"]);
     proxy.lose_reply_to("lock:job");
-    if let Err(error) = within(ANSWER, "the call", manager.lock("job").ttl(LONG).run(async {})).await {
+    if let Err(error) = within(CALL_TIMEOUT, "the call", manager.lock("job").ttl(LONG).run(async {})).await {
         assert!(error.is_unavailable(), "{error:?}");
     }
     proxy.assert_lost_replies(1).await;
@@ -56,9 +56,9 @@ async fn lost_acquire_reply_after_script_flush_leaves_no_lock() {
 async fn guard_returned_after_lost_reply_holds_lock() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.lose_reply_to("lock:job");
-    match within(ANSWER, "acquire", manager.lock("job").ttl(LONG).try_acquire()).await {
+    match within(CALL_TIMEOUT, "acquire", manager.lock("job").ttl(LONG).try_acquire()).await {
         Ok(guard) => {
-            let guard = guard.expect("nobody else wants the lock: what is there is ours");
+            let guard = guard.expect("there is no other holder");
             assert!(server.get("lock:job").expect("the lock is held").contains(" ours\t"));
             assert!(guard.lease().is_held());
             guard.release().await.unwrap();
@@ -96,7 +96,7 @@ async fn acquire_without_any_reply_times_out_and_is_undone() {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.swallow_replies(true);
     let acquire = manager.lock("job").ttl(LONG).try_acquire();
-    let error = within(ANSWER, "acquire", acquire).await.unwrap_err();
+    let error = within(CALL_TIMEOUT, "acquire", acquire).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     proxy.swallow_replies(false);
     proxy.cut();
@@ -110,10 +110,10 @@ async fn acquire_on_hung_server_is_undone_after_resume() {
     manager.lock("warm-up").run(async {}).await.unwrap();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).try_acquire();
-    let error = within(ANSWER, "acquire", acquire).await.unwrap_err();
+    let error = within(CALL_TIMEOUT, "acquire", acquire).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     server.resume();
-    // Whatever was on its way is applied first; then nothing is left, and nothing comes later.
+    // The server applies the pending acquire when it resumes, so the cleanup must follow it.
     let manager = LockManager::connect(&server.url()).await.unwrap();
     let guard = within(TIMEOUT, "the next holder", manager.lock("job").wait(TIMEOUT).acquire())
         .await
@@ -128,8 +128,8 @@ async fn reply_arriving_after_ttl_grants_no_lease() {
     let ttl = ms(200);
     proxy.delay(ms(400));
     let acquire = manager.lock("job").ttl(ttl).try_acquire();
-    let result = within(ANSWER, "acquire", acquire).await;
-    let error = result.expect_err("what was acquired is over when the answer comes");
+    let result = within(CALL_TIMEOUT, "acquire", acquire).await;
+    let error = result.expect_err("the lease expires before the reply arrives");
     assert!(!error.is_conflict(), "{error:?}");
 }
 
@@ -155,20 +155,16 @@ async fn unconfirmed_renewal_does_not_extend_deadline() {
     let guard = request.acquire().await.unwrap();
     proxy.swallow_replies(true);
     let mut last = guard.lease().remaining();
-    eventually(
-        "a renewal reached the server, and its reply was lost",
-        TIMEOUT,
-        async || {
-            let remaining = guard.lease().remaining();
-            // One that was confirmed when the replies began to be swallowed may still move it.
-            assert!(
-                proxy.lost_replies() == 0 || remaining <= last,
-                "an unconfirmed renewal moved the deadline"
-            );
-            last = remaining;
-            proxy.lost_replies() > 0 && server.ttl("lock:job").is_some_and(|ttl| ttl > remaining + ms(100))
-        },
-    )
+    eventually("a renewal's reply is lost", TIMEOUT, async || {
+        let remaining = guard.lease().remaining();
+        // A renewal that was confirmed before the first lost reply may still move the deadline.
+        assert!(
+            proxy.lost_replies() == 0 || remaining <= last,
+            "an unconfirmed renewal moved the deadline"
+        );
+        last = remaining;
+        proxy.lost_replies() > 0 && server.ttl("lock:job").is_some_and(|ttl| ttl > remaining + ms(100))
+    })
     .await;
 }
 
@@ -177,9 +173,8 @@ async fn lost_release_reply_leaves_lock_free() {
     let (server, proxy, manager) = behind_proxy().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.lose_reply_to("lock:job");
-    // That the key is gone when the release is sent again says that one of the two removed it; it
-    // is no sign that the lease was lost.
-    if let Err(error) = within(ANSWER, "release", guard.release()).await {
+    // The retried release finds no key because the first one deleted it. That is not a lost lease.
+    if let Err(error) = within(CALL_TIMEOUT, "release", guard.release()).await {
         assert!(error.is_unavailable(), "{error:?}");
     }
     proxy.assert_lost_replies(1).await;
@@ -193,7 +188,7 @@ async fn lost_release_reply_keeps_body_result() {
         proxy.lose_reply_to("lock:job");
         42
     });
-    assert_eq!(within(ANSWER, "run", run).await.unwrap(), 42);
+    assert_eq!(within(CALL_TIMEOUT, "run", run).await.unwrap(), 42);
     eventually("its reply is lost", SOON, async || proxy.lost_replies() == 1).await;
 }
 
@@ -203,7 +198,7 @@ async fn resent_release_does_not_affect_next_holder() {
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let before = proxy.requests_with("lock:job");
-    // The server releases, the reply does not come, and what is sent again cannot arrive yet.
+    // The server applies the release, the proxy drops the reply, and the retry cannot connect yet.
     proxy.lose_reply_to("lock:job");
     proxy.refuse(true);
     let release = spawn(guard.release());
@@ -239,11 +234,11 @@ async fn acquire_cancelled_in_flight_is_undone() {
     let acquire = manager.lock("job").ttl(LONG).acquire();
     tokio::select! {
         _ = acquire => panic!("nothing passes"),
-        () = eventually("the request is on its way", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
+        () = eventually("the request is sent", TIMEOUT, async || proxy.requests_with("lock:job") == 1) => {}
     }
     proxy.thaw();
     // The request must have been applied before it can be undone.
-    eventually("something came after the acquire", TIMEOUT, async || {
+    eventually("the cleanup is sent", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= 2
     })
     .await;

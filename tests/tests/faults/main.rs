@@ -7,7 +7,7 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test that cannot go on fails, and says why"
+    reason = "a test that cannot continue fails with a message"
 )]
 
 mod batching;

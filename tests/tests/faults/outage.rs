@@ -11,13 +11,13 @@ use lock_tests::{RedisServer, TIMEOUT, eventually, spawn};
 
 use crate::support::{Policy, redis};
 
-/// The warnings of this process, each as one text. The keys tell whose they are.
+/// Returns the warnings of this process as strings. Tests recognize their own by the keys.
 fn warnings() -> Vec<String> {
     let warnings = Traces::of_process().events(|event| event.is_warning());
     warnings.iter().map(|warning| warning.fields.to_string()).collect()
 }
 
-/// The warnings of an outage that name one of the test's leases, or their number.
+/// Returns the warnings that mention this test's keys or its number of leases.
 fn about(leases: usize) -> Vec<String> {
     let held = format!("held_leases={leases} ");
     let mut warnings = warnings();
@@ -40,20 +40,20 @@ async fn outage_logs_few_warnings_for_many_leases() {
     let held = futures_util::future::join_all(held).await;
     assert!(held.iter().all(Result::is_ok));
     server.kill();
-    // Every lease is tried again about once in a second.
-    let goes_on = |text: &&String| text.contains("still") && text.contains("failing_leases=300 ");
-    eventually("a line says that it goes on", TIMEOUT, async || {
-        about(LEASES).iter().any(|text| goes_on(&text))
+    // Each lease retries its renewal about once a second.
+    let is_ongoing = |text: &&String| text.contains("still") && text.contains("failing_leases=300 ");
+    eventually("a warning reports the ongoing outage", TIMEOUT, async || {
+        about(LEASES).iter().any(|text| is_ongoing(&text))
     })
     .await;
     server.restart();
-    eventually("a line says that it is over", TIMEOUT, async || {
+    eventually("a warning reports the recovery", TIMEOUT, async || {
         about(LEASES).iter().any(|text| text.contains("available again"))
     })
     .await;
     let told = about(LEASES);
     println!("{}", told.join("\n"));
-    // No lease has lines of its own.
+    // The library must not log a warning for each lease.
     assert!(told.len() <= 6, "{} lines", told.len());
     assert!(
         told[0].contains("backend is unavailable") && !told[0].contains("lasted_ms="),
@@ -84,8 +84,11 @@ async fn wait_forever_survives_outage_and_logs_it() {
     let (mut server, manager) = redis().await;
     server.kill();
     let waiting = spawn(manager.lock("for ever").wait_forever().acquire());
-    let says = |text: &String| text.contains("for ever") && text.contains("acquires=1 ");
-    eventually("it says so", TIMEOUT, async || warnings().iter().any(says)).await;
+    let is_ours = |text: &String| text.contains("for ever") && text.contains("acquires=1 ");
+    eventually("a warning names the call", TIMEOUT, async || {
+        warnings().iter().any(is_ours)
+    })
+    .await;
     assert!(!waiting.is_finished());
     server.restart();
     let guard = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();

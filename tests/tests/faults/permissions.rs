@@ -7,18 +7,18 @@ use lock_runtime::LockManager;
 use lock_tests::common::{LONG, ms};
 use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, redis, until_subscribed, works};
+use crate::support::{CALL_TIMEOUT, redis, until_subscribed, works};
 
 /// The commands that locks need.
 const COMMANDS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PEXPIRE", "XADD"];
 /// The commands that wake-ups need.
 const WAKE_UPS: [&str; 3] = ["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
-/// The commands that it takes to be served in turn. Locks work without.
-const LINE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
+/// The commands that the wait queue needs. Locks also work without them.
+const WAIT_QUEUE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
 const KEYS: &str = "~lock:*";
 const CHANNELS: &str = "&lock:*";
 
-/// A manager of a user with these rules of an access control list, and nothing else.
+/// Connects as a user that has only these commands and other ACL rules.
 async fn user(server: &RedisServer, commands: &[&str], others: &[&str]) -> LockManager {
     let allowed: Vec<String> = commands.iter().map(|command| format!("+{command}")).collect();
     // Before Redis 7, a user without rules has all channels.
@@ -31,12 +31,12 @@ async fn user(server: &RedisServer, commands: &[&str], others: &[&str]) -> LockM
         .expect("the user may connect")
 }
 
-/// The user with exactly what is needed.
+/// Connects as a user with the minimal permissions.
 async fn least(server: &RedisServer) -> LockManager {
-    let commands = [&COMMANDS[..], &WAKE_UPS[..], &LINE[..]].concat();
+    let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..]].concat();
     let manager = user(server, &commands, &[KEYS, CHANNELS]).await;
     server.allow_conditional_delete("locker");
-    // The one question that a server may refuse: INFO, when the program starts.
+    // The only denied command is the optional INFO of `connect`.
     let denied = server.cli(&["ACL", "LOG"]);
     assert_eq!(denied.matches("\ninfo\n").count(), 1, "{denied}");
     assert_eq!(denied.matches("reason").count(), 1, "{denied}");
@@ -44,7 +44,7 @@ async fn least(server: &RedisServer) -> LockManager {
     manager
 }
 
-/// The command of the guide that makes a user, for its namespace `lock:`.
+/// Returns the `ACL SETUSER` command from the guide.
 fn documented() -> Vec<String> {
     let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
     let (_, command) = guide
@@ -68,7 +68,7 @@ async fn documented_acl_equals_minimal_permissions() {
     let documented = server.cli(&["ACL", "LIST"]);
     least(&server).await;
     let needed = server.cli(&["ACL", "LIST"]);
-    // In any order.
+    // Compares the rules regardless of their order.
     let of_locker = |list: &str| {
         let user = list
             .lines()
@@ -93,7 +93,7 @@ async fn user_with_exists_but_without_time_acquires_locks() {
 #[tokio::test]
 async fn user_limited_to_namespace_can_acquire_and_wait() {
     let server = RedisServer::start();
-    let commands = [&COMMANDS[..], &WAKE_UPS[..], &LINE[..]].concat();
+    let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..]].concat();
     let allowed = commands.iter().map(|command| format!("+{command}"));
     let rules: Vec<String> = ["~shop:*", "&shop:*"]
         .map(str::to_owned)
@@ -123,8 +123,8 @@ async fn user_limited_to_namespace_can_acquire_and_wait() {
     })
     .await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiting).await.unwrap().unwrap());
-    nothing_was_denied(&server);
+    drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
         .split(' ')
         .map(|command| command.trim_start_matches('+'))
         .collect();
-    let commands = [&COMMANDS[..], &WAKE_UPS[..], &LINE[..], &others[..]].concat();
+    let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..], &others[..]].concat();
     let one = user(&server, &commands, &[KEYS, CHANNELS]).await;
     server.allow_conditional_delete("locker");
     let two = user(&server, &commands, &[KEYS, CHANNELS]).await;
@@ -153,7 +153,7 @@ async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
     ] {
         let holder = two.lock("job").acquire().await.unwrap();
         let until_waiting = async |count| {
-            eventually("so many wait", TIMEOUT, async || {
+            eventually("the calls are queued", TIMEOUT, async || {
                 let holder = two.inspect("job").await.unwrap();
                 holder.is_some_and(|holder| holder.waiters() == count)
             })
@@ -169,11 +169,11 @@ async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
         guard.release().await.unwrap();
         drop(within(TIMEOUT, "the second", another).await.unwrap().unwrap());
     }
-    nothing_was_denied(&server);
+    assert_nothing_denied(&server);
 }
 
-/// Nothing was tried that is not allowed.
-fn nothing_was_denied(server: &RedisServer) {
+/// Asserts that the server denied no command.
+fn assert_nothing_denied(server: &RedisServer) {
     let denied = server.cli(&["ACL", "LOG"]);
     assert!(denied.is_empty(), "{denied}");
 }
@@ -182,12 +182,12 @@ fn nothing_was_denied(server: &RedisServer) {
 async fn permission_error_lists_all_required_commands() {
     let (server, manager) = redis().await;
     server.cli(&["ACL", "SETUSER", "default", "-@all"]);
-    let error = within(ANSWER, "acquire", manager.lock("job").try_acquire())
+    let error = within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     let text = error.to_string();
-    for needed in COMMANDS.iter().chain(&WAKE_UPS).chain(&LINE) {
+    for needed in COMMANDS.iter().chain(&WAKE_UPS).chain(&WAIT_QUEUE) {
         assert!(text.contains(needed), "{needed} is not in: {text}");
     }
 }
@@ -213,7 +213,7 @@ async fn missing_wait_queue_command_leaves_no_lock() {
         let is_eternal = |key: &&String| key.contains(":waiters:") && server.cli(&["PTTL", key]) == "-1";
         assert_eq!(server.keys().iter().find(is_eternal), None, "without {command}");
     };
-    for command in LINE.into_iter().chain(["PEXPIRE"]) {
+    for command in WAIT_QUEUE.into_iter().chain(["PEXPIRE"]) {
         without(command).await;
     }
 }
@@ -227,7 +227,7 @@ async fn minimal_user_can_acquire_renew_and_release() {
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
     assert!(!server.exists("lock:job"));
-    nothing_was_denied(&server);
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
@@ -237,7 +237,7 @@ async fn minimal_user_can_use_hold_at_least() {
     let request = manager.lock("job").ttl(LONG).hold_at_least(TIMEOUT);
     request.acquire().await.unwrap().release().await.unwrap();
     assert!(server.ttl("lock:job").is_some_and(|rest| rest <= TIMEOUT));
-    nothing_was_denied(&server);
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
@@ -245,13 +245,13 @@ async fn minimal_user_is_woken_by_release() {
     let server = RedisServer::start();
     let manager = least(&server).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    // Re-checks so rare that none of them is taken for the wake-up.
+    // The waiter polls so rarely that only a notification can wake it in time.
     let waiting = manager.lock("job").ttl(LONG).wait(LONG).backoff(LONG, LONG);
     let waiting = spawn(waiting.acquire());
     until_subscribed(&server, "job").await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiting).await.unwrap().unwrap());
-    nothing_was_denied(&server);
+    drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
@@ -262,7 +262,7 @@ async fn minimal_user_can_inspect_and_force_release() {
     assert!(manager.inspect("job").await.unwrap().is_some());
     assert!(manager.force_release("job").await.unwrap());
     assert!(manager.inspect("job").await.unwrap().is_none());
-    nothing_was_denied(&server);
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
@@ -297,7 +297,7 @@ async fn missing_waiter_permissions_log_warnings() {
 #[tokio::test]
 async fn waiter_polls_without_wait_queue_or_pubsub_permissions() {
     let without_queue = [&COMMANDS[..], &WAKE_UPS[..]].concat();
-    let all = [&without_queue[..], &LINE[..]].concat();
+    let all = [&without_queue[..], &WAIT_QUEUE[..]].concat();
     let cases: [(&[&str], &[&str]); 4] = [
         (&without_queue, &[KEYS, CHANNELS]),
         (&all, &["~lock:job", "~lock:distributed-lock:fence*", CHANNELS]),
@@ -314,7 +314,7 @@ async fn waiter_polls_without_wait_queue_or_pubsub_permissions() {
             .await
             .expect_err("the lock is held");
         guard.release().await.unwrap();
-        let guard = within(ANSWER, &format!("{commands:?} {patterns:?}"), waiter).await;
+        let guard = within(CALL_TIMEOUT, &format!("{commands:?} {patterns:?}"), waiter).await;
         guard.unwrap().unwrap().release().await.unwrap();
     }
 }

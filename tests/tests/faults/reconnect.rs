@@ -6,7 +6,7 @@ use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::common::{LONG, ms, soon};
 use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{ANSWER, redis, until_subscribed};
+use crate::support::{CALL_TIMEOUT, redis, until_subscribed};
 
 async fn works_at_once(manager: &LockManager) {
     let guard = within(SOON, "acquire", manager.lock("job").try_acquire()).await;
@@ -71,11 +71,11 @@ async fn concurrent_calls_after_dropped_connection_succeed() {
 async fn calls_recover_after_server_was_down() {
     let (mut server, manager) = redis().await;
     server.kill();
-    within(ANSWER, "acquire", manager.lock("job").try_acquire())
+    within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     server.restart();
-    eventually("a call works", ANSWER, async || {
+    eventually("a call works", CALL_TIMEOUT, async || {
         manager.lock("job").run(async {}).await.is_ok()
     })
     .await;
@@ -85,11 +85,11 @@ async fn calls_recover_after_server_was_down() {
 async fn calls_recover_after_hung_server_resumes() {
     let (server, manager) = redis().await;
     server.pause();
-    within(ANSWER, "acquire", manager.lock("job").try_acquire())
+    within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     server.resume();
-    eventually("a call works", ANSWER, async || {
+    eventually("a call works", CALL_TIMEOUT, async || {
         manager.lock("another").run(async {}).await.is_ok()
     })
     .await;
@@ -101,10 +101,10 @@ async fn silent_connection_is_replaced() {
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     works_at_once(&manager).await;
-    // Replies on this connection never come again, on new ones they do.
+    // The proxy swallows replies, so the manager must give up on its connection.
     proxy.swallow_replies(true);
     let before = proxy.connections();
-    within(ANSWER, "acquire", manager.lock("job").try_acquire())
+    within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
         .unwrap_err();
     eventually("a new connection is made", TIMEOUT, async || {
@@ -134,7 +134,7 @@ async fn lease_survives_server_hang_shorter_than_ttl() {
     let guard = request.acquire().await.unwrap();
     server.pause();
     let start = Instant::now();
-    // Longer than the deadline of a round trip, so that a renewal fails.
+    // The pause exceeds the request timeout, so at least one renewal fails.
     eventually("a few seconds passed", TIMEOUT, async || {
         assert!(guard.lease().is_held());
         start.elapsed() > Duration::from_secs(3)
@@ -156,8 +156,8 @@ async fn waiter_acquires_lock_after_killed_subscription() {
     drop(within(SOON, "the waiter", waiting).await.unwrap().unwrap());
 }
 
-/// Waits for the lock "job" with re-checks so rare that only a wake-up can be meant.
-fn waits_for_a_wake_up(manager: LockManager) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
+/// Starts a waiter that polls so rarely that only a notification can wake it in time.
+fn spawn_waiter(manager: LockManager) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let request = manager.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
     spawn(request.acquire())
@@ -169,12 +169,12 @@ async fn release_wakes_waiter_after_command_connection_is_killed() {
     server.cli(&["ACL", "SETUSER", "waiter", "on", "nopass", "~*", "&*", "+@all"]);
     let another = LockManager::connect(server.url_with("waiter:any@", "")).await.unwrap();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = waits_for_a_wake_up(another);
+    let waiting = spawn_waiter(another);
     until_subscribed(&server, "job").await;
     let killed = server.cli(&["CLIENT", "KILL", "USER", "waiter", "TYPE", "normal"]);
     assert_eq!(killed, "1", "one connection is for commands");
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiting).await.unwrap().unwrap());
+    drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -183,14 +183,14 @@ async fn waiter_notices_release_missed_while_disconnected() {
     let proxy = Proxy::to(&server);
     let direct = LockManager::connect(server.url()).await.unwrap();
     let guard = direct.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = waits_for_a_wake_up(LockManager::connect(proxy.url()).await.unwrap());
+    let waiting = spawn_waiter(LockManager::connect(proxy.url()).await.unwrap());
     until_subscribed(&server, "job").await;
     proxy.refuse(true);
     proxy.cut();
     guard.release().await.unwrap();
-    // Nobody heard that. It is found out when the subscription is back.
+    // The waiter missed the notification, so it must check the lock after it resubscribes.
     proxy.refuse(false);
-    drop(within(ANSWER * 2, "the waiter", waiting).await.unwrap().unwrap());
+    drop(within(CALL_TIMEOUT * 2, "the waiter", waiting).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -210,5 +210,5 @@ async fn try_acquire_survives_server_restart() {
     server.kill();
     let call = spawn(manager.lock("job").try_acquire());
     server.restart();
-    assert!(within(ANSWER, "the call", call).await.unwrap().unwrap().is_some());
+    assert!(within(CALL_TIMEOUT, "the call", call).await.unwrap().unwrap().is_some());
 }

@@ -10,7 +10,7 @@ use lock_tests::common::{LONG, ms};
 use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, eventually_blocking, spawn, until_renewed, within};
 
 use crate::support::{
-    ANSWER, Policy, behind_proxy, full, impatient, is_unavailable_under_every_policy, read_only, redis,
+    CALL_TIMEOUT, Policy, assert_unavailable_under_every_policy, behind_proxy, full, impatient, read_only, redis,
 };
 
 async fn allows_every_policy(manager: &LockManager) {
@@ -36,7 +36,7 @@ async fn out_of_memory_server_is_unavailable_until_limit_is_lifted() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     out_of_memory(&server);
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     allows_every_policy(&manager).await;
 }
@@ -75,8 +75,8 @@ async fn out_of_memory_server_never_grants_held_lock() {
     let (server, manager) = redis().await;
     let _guard = renewing_guard(&manager).await;
     out_of_memory(&server);
-    // Either answer is true: the lock is held, and the server refuses. `Some` is not.
-    match within(ANSWER, "try_acquire", manager.lock("job").try_acquire()).await {
+    // Both a conflict and `Unavailable` are correct here; a guard is not.
+    match within(CALL_TIMEOUT, "try_acquire", manager.lock("job").try_acquire()).await {
         Ok(guard) => assert!(guard.is_none()),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
@@ -87,7 +87,7 @@ async fn read_only_replica_is_unavailable_until_promoted() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     read_only(&server);
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     allows_every_policy(&manager).await;
 }
@@ -111,7 +111,7 @@ async fn replica_refusing_stale_reads_is_unavailable() {
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "replica-serve-stale-data", "no"]);
     read_only(&server);
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn master_with_too_few_replicas_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,14 +128,14 @@ async fn server_busy_with_script_is_unavailable() {
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "lua-time-limit", "50"]);
     std::thread::scope(|scope| {
-        // Ends when the script is killed.
+        // This thread ends when the script is killed.
         scope.spawn(|| server.try_cli(&["EVAL", "while true do end", "0"]));
         eventually_blocking("the server is busy", TIMEOUT, || {
             server.try_cli(&["PING"]).is_err_and(|error| error.contains("BUSY"))
         });
         let refused = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             tokio::task::block_in_place(|| {
-                tokio::runtime::Handle::current().block_on(is_unavailable_under_every_policy(&manager));
+                tokio::runtime::Handle::current().block_on(assert_unavailable_under_every_policy(&manager));
             });
         }));
         server.cli(&["SCRIPT", "KILL"]);
@@ -150,7 +150,7 @@ async fn server_loading_data_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["DEBUG", "POPULATE", "20000", "filler", "1000"]);
-    // A millisecond for each key: longer than the test needs, and it answers now and then.
+    // Loading takes 1 ms per key, which outlasts the test. The server still replies between keys.
     server.cli(&["CONFIG", "SET", "key-load-delay", "1000"]);
     server.cli(&["CONFIG", "SET", "loading-process-events-interval-bytes", "1024"]);
     std::thread::scope(|scope| {
@@ -162,7 +162,7 @@ async fn server_loading_data_is_unavailable() {
         });
         let refused = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             tokio::task::block_in_place(|| {
-                tokio::runtime::Handle::current().block_on(is_unavailable_under_every_policy(&manager));
+                tokio::runtime::Handle::current().block_on(assert_unavailable_under_every_policy(&manager));
             });
         }));
         server.cli(&["CONFIG", "SET", "key-load-delay", "0"]);
@@ -178,7 +178,7 @@ async fn wrong_type_key_fails_every_policy_and_stays_unchanged() {
     for policy in Policy::ALL {
         server.cli(&["RPUSH", &full(policy.key()), "a"]);
         let runs = AtomicUsize::new(0);
-        let result = within(policy.answers_within(), "the call", policy.call(&manager, &runs)).await;
+        let result = within(policy.time_limit(), "the call", policy.call(&manager, &runs)).await;
         let error = result.unwrap_err();
         assert!(matches!(error, LockError::WrongType { .. }), "{policy:?}: {error:?}");
         assert!(
@@ -225,7 +225,7 @@ async fn wrong_type_key_fails_inspect_and_force_release() {
     assert!(server.exists("lock:job"));
 }
 
-/// The server has given an error with this code since its counters were reset.
+/// Waits until the server has returned an error with this code.
 async fn until_refused(server: &RedisServer, code: &str) {
     // Redis 6 takes the first word of a script's error for the code, unless it refuses the script
     // itself.
@@ -243,7 +243,7 @@ async fn until_refused(server: &RedisServer, code: &str) {
 
 #[tokio::test]
 async fn try_acquire_retries_transient_server_errors() {
-    // Of a master that is not there.
+    // The master at this address does not exist.
     const REPLICA: &[&str] = &["REPLICAOF", "127.0.0.1", "1"];
     const MASTER: &[&str] = &["REPLICAOF", "NO", "ONE"];
     const SERVES_NOTHING: &[&str] = &["CONFIG", "SET", "replica-serve-stale-data", "no"];
@@ -274,13 +274,13 @@ async fn try_acquire_retries_transient_server_errors() {
         let call = spawn(manager.lock("job").try_acquire());
         until_refused(&server, code).await;
         server.cli(allow);
-        let guard = within(ANSWER, code, call).await.unwrap();
+        let guard = within(CALL_TIMEOUT, code, call).await.unwrap();
         assert!(guard.unwrap_or_else(|error| panic!("{code}: {error}")).is_some());
     }
 }
 
-/// As managed services have it: the old primary is there, and refuses; the address leads to its
-/// successor.
+/// Prepares the failover of a managed service: the address will lead to the new primary, while the
+/// old one stays up as a read-only replica.
 async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
     let (old, new) = (RedisServer::start(), RedisServer::start());
     let proxy = Proxy::to(&old);
@@ -295,7 +295,7 @@ async fn try_acquire_follows_address_to_new_primary() {
     guard.release().await.unwrap();
     proxy.lead_to(&new);
     read_only(&old);
-    let guard = within(ANSWER, "the call", manager.lock("job").try_acquire()).await;
+    let guard = within(CALL_TIMEOUT, "the call", manager.lock("job").try_acquire()).await;
     let guard = guard.unwrap().expect("the lock is free");
     assert!(new.exists("lock:job"));
     drop(guard);
@@ -308,15 +308,15 @@ async fn renewal_release_and_inspect_follow_address_to_new_primary() {
     let guard = request.renew_every(ms(200)).acquire().await.unwrap();
     let other = manager.lock("other").ttl(LONG).acquire().await.unwrap();
     for key in ["lock:job", "lock:other"] {
-        // What the replica had when it was promoted.
+        // Copies the key, as replication would have done before the promotion.
         let value = old.get(key).unwrap();
         new.cli(&["SET", key, &value, "PX", "10000"]);
     }
     proxy.lead_to(&new);
     read_only(&old);
-    let holder = within(ANSWER, "inspect", manager.inspect("other")).await;
+    let holder = within(CALL_TIMEOUT, "inspect", manager.inspect("other")).await;
     assert!(holder.unwrap().is_some());
-    within(ANSWER, "release", other.release()).await.unwrap();
+    within(CALL_TIMEOUT, "release", other.release()).await.unwrap();
     assert!(!new.exists("lock:other"));
     until_renewed(guard.lease()).await;
     guard.lease().ensure_held().unwrap();
@@ -330,10 +330,7 @@ async fn error_keeps_server_or_io_error_as_source() {
     let error = locks.lock("job").try_acquire().await.unwrap_err();
     let source = error.source().expect("the server's refusal").to_string();
     assert!(source.contains("OOM") || source.contains("maxmemory"), "{source}");
-    assert!(
-        !error.to_string().contains(&source),
-        "a report would show it twice: {error}"
-    );
+    assert!(!error.to_string().contains(&source), "the source is repeated: {error}");
     server.kill();
     let error = locks.lock("job").try_acquire().await.unwrap_err();
     assert!(error.source().is_some(), "{error:?}");
@@ -345,7 +342,7 @@ async fn waiting_call_follows_address_to_new_primary() {
     let new = RedisServer::start();
     proxy.lead_to(&new);
     read_only(&old);
-    let guard = within(ANSWER, "the call", manager.lock("job").wait(TIMEOUT).acquire())
+    let guard = within(CALL_TIMEOUT, "the call", manager.lock("job").wait(TIMEOUT).acquire())
         .await
         .unwrap();
     assert!(new.exists("lock:job"));

@@ -10,14 +10,14 @@ use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, spawn, within};
 
 const NIGHTS: usize = 100;
 const REMEMBERED: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Shorter than the default wait, and than the default ttl, for which a call tries to store its
-/// result.
+/// Shorter than the default wait, and than the default ttl, which limits how long a call tries to
+/// store its result.
 const OUTAGE: Duration = Duration::from_secs(8);
 
-/// How often the job of each night ended well.
+/// The number of successful runs for each night.
 type Successes = [AtomicU32; NIGHTS];
 
-/// Has the job at each midnight, by its own clock. Returns the results.
+/// Runs the task for each night in turn, and returns the results.
 async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
     let mut results = Vec::new();
     for night in 0..NIGHTS {
@@ -36,7 +36,7 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
 async fn each_key_succeeds_once_despite_crashes_and_outage() {
     let server = RedisServer::start();
     for night in (0..NIGHTS).step_by(20) {
-        // Somebody began this one, and was killed.
+        // A process was killed while it held the lock for this night.
         let killed = ms(600).as_millis().to_string();
         server.cli(&[
             "SET",
@@ -55,7 +55,7 @@ async fn each_key_succeeds_once_despite_crashes_and_outage() {
     server.pause();
     tokio::time::sleep(OUTAGE).await;
     server.resume();
-    // The clock of this one is half of the time behind.
+    // This replica starts with the first night when the others are halfway through.
     replicas.push(start(connect().await));
     for replica in replicas {
         let results = within(TIMEOUT, "all nights", replica).await.unwrap();
@@ -77,7 +77,7 @@ async fn lock_is_kept_until_full_server_accepts_result() {
         let is_refused = async || server.cli(&["INFO", "errorstats"]).contains("errorstat_OOM");
         lock_tests::eventually("the result is refused", TIMEOUT, is_refused).await;
     };
-    // The caller is dropped while it tries.
+    // The call is cancelled while it retries storing the result.
     lock_tests::poll_until(locks.lock("job").run_once(REMEMBERED, job), refusals).await;
     assert!(server.exists("lock:job"));
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
@@ -95,7 +95,7 @@ async fn lost_reply_at_any_step_causes_no_second_run() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::ZERO).await;
         let proxy = &fixture.proxies()[0];
-        // The acquire, and the release with the result.
+        // Step 1 is the acquire; step 2 is the release that stores the result.
         for step in 1..=2 {
             let runs = AtomicU32::new(0);
             proxy.lose_reply_to_the(step, &format!("job:{step}"));
@@ -116,8 +116,8 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
         let request = locks.lock(key).renew_every(ms(100));
         request.hold_at_least(ms(1))
     };
-    // The server knows the scripts of a renewal and of a plain release from now on. The one that
-    // stores takes two requests.
+    // Loads the scripts for renewal and plain release. The script that stores a result is not
+    // loaded, so it takes two requests.
     let holding = locks.lock("known").hold_at_least(TIMEOUT);
     holding.run(async {}).await.unwrap();
     let guard = request("renewed").acquire().await.unwrap();

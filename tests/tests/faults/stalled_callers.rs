@@ -20,7 +20,7 @@ async fn result_is_stored_while_caller_thread_is_blocked() {
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager().clone());
         let ((began, has_begun), (ended, has_ended)) = (oneshot::channel(), oneshot::channel());
-        // Another replica, which this thread cannot block.
+        // A second replica runs on its own thread, which the test does not block.
         let waiter = std::thread::spawn(move || {
             has_begun.blocking_recv().unwrap();
             let call = other

@@ -1,4 +1,4 @@
-//! Shared helpers: annotated functions for each policy, and bounds.
+//! Helpers of this suite: servers, time limits, and an annotated function for each policy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -7,17 +7,17 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::server::unused_port;
 use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, within};
 
-/// The longest that a call may take when the backend does not answer.
-pub(crate) const ANSWER: Duration = Duration::from_secs(5);
+/// The documented limit for a call when the server does not reply.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `wait` of [`retrying`], and the default wait of [`impatient`].
 pub(crate) const WAIT: Duration = Duration::from_secs(2);
 
-/// `key` as it is in Redis, with the default namespace.
+/// Returns the Redis key of `key` in the default namespace.
 pub(crate) fn full(key: &str) -> String {
     format!("lock:{key}")
 }
 
-/// A server and a manager on it.
+/// Starts a server and connects a manager to it.
 pub(crate) async fn redis() -> (RedisServer, LockManager) {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
@@ -30,7 +30,7 @@ pub(crate) async fn impatient(url: &str) -> LockManager {
     builder.connect().await.unwrap()
 }
 
-/// A server, a proxy in front of it, and a manager on the proxy that has used its connection.
+/// Starts a server behind a proxy, and connects a manager through the proxy.
 pub(crate) async fn behind_proxy() -> (RedisServer, Proxy, LockManager) {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
@@ -40,34 +40,29 @@ pub(crate) async fn behind_proxy() -> (RedisServer, Proxy, LockManager) {
         .connect()
         .await
         .unwrap();
-    // Scripts are loaded and connections open, so that the next request is the one meant.
+    // Loads the scripts and opens the connections, so that a fault hits the intended request.
     manager.lock("warm-up").run(async {}).await.unwrap();
     (server, proxy, manager)
 }
 
 /// Asserts that `manager` can acquire and release a lock.
 pub(crate) async fn works(manager: &LockManager) {
-    let guard = within(ANSWER, "acquire", manager.lock("job").try_acquire()).await;
+    let guard = within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire()).await;
     guard.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
-/// Makes it a replica of a master that is not there.
+/// Makes `server` a replica of a master that does not exist.
 pub(crate) fn read_only(server: &RedisServer) {
     server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
     server.try_cli(&["SET", "a", "b"]).unwrap_err();
 }
 
-/// Waits until somebody who waits for `key` listens for its release.
+/// Waits until a waiter for `key` is queued, which implies that it has subscribed.
 pub(crate) async fn until_subscribed(server: &RedisServer, key: &str) {
-    eventually(
-        "a waiter is in the queue, and has subscribed before that",
-        TIMEOUT,
-        async || server.queue_length(key) == 1,
-    )
-    .await;
+    eventually("a waiter is queued", TIMEOUT, async || server.queue_length(key) == 1).await;
 }
 
-/// The channel of those who wait for `key`.
+/// Returns the channel that notifies the waiters for `key`.
 pub(crate) fn wakeup_channel(key: &str) -> String {
     format!("lock:distributed-lock:free:{key}")
 }
@@ -82,11 +77,10 @@ pub(crate) enum Policy {
 impl Policy {
     pub(crate) const ALL: [Policy; 3] = [Policy::Fail, Policy::Skip, Policy::Retry];
 
-    /// The longest that a call of an [`impatient`] manager may take when the backend does not
-    /// answer.
-    pub(crate) fn answers_within(self) -> Duration {
+    /// The time limit for a call of an [`impatient`] manager when the server does not reply.
+    pub(crate) fn time_limit(self) -> Duration {
         match self {
-            Policy::Fail => ANSWER,
+            Policy::Fail => CALL_TIMEOUT,
             Policy::Skip | Policy::Retry => WAIT + Duration::from_secs(1),
         }
     }
@@ -128,14 +122,14 @@ async fn retrying(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockErr
     Ok(())
 }
 
-/// Calls of an [`impatient`] manager under every policy, at the same time: no body runs, and each
-/// is unavailable in its time.
-pub(crate) async fn is_unavailable_under_every_policy(manager: &LockManager) {
+/// Calls an [`impatient`] manager under all policies concurrently. Each call must fail as
+/// unavailable within its time limit, without running its body.
+pub(crate) async fn assert_unavailable_under_every_policy(manager: &LockManager) {
     let call = async |policy: Policy| {
         let runs = AtomicUsize::new(0);
         let what = format!("{policy:?}");
-        let result = within(policy.answers_within(), &what, policy.call(manager, &runs)).await;
-        let error = result.expect_err("no lease can be known to be held");
+        let result = within(policy.time_limit(), &what, policy.call(manager, &runs)).await;
+        let error = result.expect_err("the server is unavailable");
         assert!(error.is_unavailable(), "{policy:?}: {error:?}");
         assert!(!error.is_conflict() && !error.is_lost(), "{policy:?}: {error:?}");
         assert_eq!(error.key().map(ToString::to_string).as_deref(), Some(policy.key()));
@@ -147,10 +141,10 @@ pub(crate) async fn is_unavailable_under_every_policy(manager: &LockManager) {
     tokio::join!(call(fail), call(skip), call(retry));
 }
 
-/// Adds one, wherever it is dropped.
-pub(crate) struct CountsItsDrop<'a>(pub(crate) &'a AtomicUsize);
+/// Increments the counter when it is dropped.
+pub(crate) struct CountOnDrop<'a>(pub(crate) &'a AtomicUsize);
 
-impl Drop for CountsItsDrop<'_> {
+impl Drop for CountOnDrop<'_> {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }

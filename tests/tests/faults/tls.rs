@@ -11,8 +11,7 @@ use lock_tests::{Authority, RedisServer, process};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 
-/// A server with a certificate for 127.0.0.1 and localhost, and the folder with the CA that signed
-/// it.
+/// Starts a server with a certificate for 127.0.0.1 and localhost. The folder contains its CA.
 fn server_with_tls() -> (RedisServer, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let mut authority = CertificateParams::new(Vec::new()).unwrap();
@@ -41,7 +40,7 @@ fn server_with_tls() -> (RedisServer, TempDir) {
     (server, folder)
 }
 
-/// What a fresh process says that connects to `url`, takes a lock and releases it.
+/// Returns the output of a child process that connects to `url`, acquires a lock and releases it.
 fn client(url: &str, trusts: Option<&Path>) -> String {
     child(&["connect", url], trusts)
 }
@@ -51,7 +50,7 @@ fn child(arguments: &[&str], trusts: Option<&Path>) -> String {
     command.arg("lock").args(arguments).stdin(Stdio::null());
     match trusts {
         Some(authority) => command.env("SSL_CERT_FILE", authority),
-        // An empty list of trusted authorities, not the machine's.
+        // Replaces the system's trusted authorities with an empty list.
         None => command.env("SSL_CERT_FILE", "/dev/null"),
     };
     command.env_remove("SSL_CERT_DIR");
@@ -70,8 +69,8 @@ fn secure(server: &RedisServer) -> String {
 #[test]
 fn trusted_server_works_without_installed_crypto_provider() {
     let (server, folder) = server_with_tls();
-    let said = client(&secure(&server), Some(&folder.path().join("ca.pem")));
-    assert_eq!(said.trim(), "ok");
+    let output = client(&secure(&server), Some(&folder.path().join("ca.pem")));
+    assert_eq!(output.trim(), "ok");
 }
 
 /// The program links rustls with one provider, as most do.
@@ -79,8 +78,8 @@ fn trusted_server_works_without_installed_crypto_provider() {
 fn application_can_use_its_own_tls_provider() {
     let (server, folder) = server_with_tls();
     for own in ["build", "install"] {
-        let said = child(&["own-tls", &secure(&server), own], Some(&folder.path().join("ca.pem")));
-        assert_eq!(said.trim(), "ok\nand its own TLS", "{own}");
+        let output = child(&["own-tls", &secure(&server), own], Some(&folder.path().join("ca.pem")));
+        assert_eq!(output.trim(), "ok\nand its own TLS", "{own}");
     }
 }
 
@@ -95,27 +94,30 @@ fn certificate_is_verified_by_host_name() {
 fn untrusted_authority_error_suggests_tls_ca() {
     let (server, _folder) = server_with_tls();
     let (_another, folder) = server_with_tls();
-    let said = client(&secure(&server), Some(&folder.path().join("ca.pem")));
-    assert!(said.contains("error:") && said.contains("Tls::ca"), "{said}");
+    let output = client(&secure(&server), Some(&folder.path().join("ca.pem")));
+    assert!(output.contains("error:") && output.contains("Tls::ca"), "{output}");
 }
 
 #[test]
 fn empty_trust_store_error_names_ca_certificates() {
     let (server, _folder) = server_with_tls();
-    let said = client(&secure(&server), None);
-    assert!(said.contains("error:") && said.contains("ca-certificates"), "{said}");
+    let output = client(&secure(&server), None);
+    assert!(
+        output.contains("error:") && output.contains("ca-certificates"),
+        "{output}"
+    );
 }
 
 #[test]
 fn host_name_mismatch_error_lists_certificate_names() {
     let (server, folder) = server_with_tls();
-    // 127.0.0.1 as an IPv6 address, which stands in no certificate.
+    // The certificate does not list this IPv6 form of 127.0.0.1.
     let url = format!("rediss://[::ffff:127.0.0.1]:{}", server.port());
-    let said = client(&url, Some(&folder.path().join("ca.pem")));
-    assert!(said.contains("error:"), "{said}");
-    assert!(said.contains("certificate is not for this host name"), "{said}");
-    assert!(said.contains("localhost"), "it says which: {said}");
-    assert!(!said.contains("Tls::ca"), "its authority is trusted: {said}");
+    let output = client(&url, Some(&folder.path().join("ca.pem")));
+    assert!(output.contains("error:"), "{output}");
+    assert!(output.contains("certificate is not for this host name"), "{output}");
+    assert!(output.contains("localhost"), "{output}");
+    assert!(!output.contains("Tls::ca"), "{output}");
 }
 
 #[test]
@@ -124,12 +126,12 @@ fn tls_client_on_plain_server_suggests_redis_scheme() {
     let others = [("+cluster", ""), ("+sentinel", "/main")]
         .map(|(kind, service)| format!("rediss{kind}://127.0.0.1:{}{service}", server.port()));
     for url in std::iter::once(&secure(&server)).chain(&others) {
-        let said = client(url, Some(&folder.path().join("ca.pem")));
-        assert!(said.contains("error:"), "{said}");
-        assert!(said.contains(&server.port().to_string()), "{said}");
+        let output = client(url, Some(&folder.path().join("ca.pem")));
+        assert!(output.contains("error:"), "{output}");
+        assert!(output.contains(&server.port().to_string()), "{output}");
         assert!(
-            said.contains("begin the URL with `redis` instead of `rediss`"),
-            "{said}"
+            output.contains("begin the URL with `redis` instead of `rediss`"),
+            "{output}"
         );
     }
 }
@@ -140,10 +142,10 @@ fn plain_client_on_tls_server_suggests_rediss_scheme() {
     let others = [("+cluster", ""), ("+sentinel", "/main")]
         .map(|(kind, service)| format!("redis{kind}://127.0.0.1:{}{service}", server.port()));
     for url in [server.url(), server.url_with(":secret@", "")].iter().chain(&others) {
-        let said = client(url, None);
-        assert!(said.contains("error:"), "{said}");
-        assert!(said.contains(&server.port().to_string()), "{said}");
-        assert!(said.contains("begin the URL with `rediss`"), "{said}");
+        let output = client(url, None);
+        assert!(output.contains("error:"), "{output}");
+        assert!(output.contains(&server.port().to_string()), "{output}");
+        assert!(output.contains("begin the URL with `rediss`"), "{output}");
     }
 }
 
@@ -156,8 +158,8 @@ fn user_password_and_database_work_over_tls() {
     assert_eq!(client(&url, Some(&folder.path().join("ca.pem"))).trim(), "ok");
 }
 
-/// A certificate that a server signed itself, as `openssl req -x509` makes it: also one of an
-/// authority.
+/// Starts a server with a self-signed certificate. Like one from `openssl req -x509`, it is marked
+/// as a CA.
 fn self_signed(names: &[&str]) -> (RedisServer, TempDir, String) {
     let folder = tempfile::tempdir().unwrap();
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();

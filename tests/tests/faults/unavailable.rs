@@ -4,16 +4,18 @@ use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::common::{ms, soon};
 use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, poll_until, within};
 
-use crate::support::{ANSWER, Policy, WAIT, impatient, is_unavailable_under_every_policy, redis, until_subscribed};
+use crate::support::{
+    CALL_TIMEOUT, Policy, WAIT, assert_unavailable_under_every_policy, impatient, redis, until_subscribed,
+};
 
 #[tokio::test]
 async fn killed_server_is_unavailable_in_time_under_every_policy() {
     let mut server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.kill();
-    // Later calls find what the first ones left behind.
+    // The second round runs with the broken connections that the first one left.
     for _ in 0..2 {
-        is_unavailable_under_every_policy(&manager).await;
+        assert_unavailable_under_every_policy(&manager).await;
     }
 }
 
@@ -23,7 +25,7 @@ async fn hung_server_is_unavailable_in_time_under_every_policy() {
     let manager = impatient(&server.url()).await;
     server.pause();
     for _ in 0..2 {
-        is_unavailable_under_every_policy(&manager).await;
+        assert_unavailable_under_every_policy(&manager).await;
     }
 }
 
@@ -33,7 +35,7 @@ async fn frozen_network_is_unavailable_in_time_under_every_policy() {
     let proxy = Proxy::to(&server);
     let manager = impatient(&proxy.url()).await;
     proxy.freeze();
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
 }
 
 #[tokio::test]
@@ -43,7 +45,7 @@ async fn refused_connections_are_unavailable_in_time_under_every_policy() {
     let manager = impatient(&proxy.url()).await;
     proxy.refuse(true);
     proxy.cut();
-    is_unavailable_under_every_policy(&manager).await;
+    assert_unavailable_under_every_policy(&manager).await;
 }
 
 #[tokio::test]
@@ -51,12 +53,14 @@ async fn inspect_force_release_and_release_return_while_server_hangs() {
     let (server, manager) = redis().await;
     let guard = manager.lock("held").acquire().await.unwrap();
     server.pause();
-    let error = within(ANSWER, "inspect", manager.inspect("job")).await.unwrap_err();
+    let error = within(CALL_TIMEOUT, "inspect", manager.inspect("job"))
+        .await
+        .unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    let forced = within(ANSWER, "force_release", manager.force_release("job")).await;
+    let forced = within(CALL_TIMEOUT, "force_release", manager.force_release("job")).await;
     assert!(forced.unwrap_err().is_unavailable());
     // The release continues in the background, so only its duration matters here.
-    let _ = within(ANSWER, "release", guard.release()).await;
+    let _ = within(CALL_TIMEOUT, "release", guard.release()).await;
 }
 
 #[tokio::test]
@@ -68,7 +72,7 @@ async fn hundred_callers_of_hung_server_fail_in_time() {
         let manager = manager.clone();
         calls.spawn(async move {
             let call = manager.lock(format!("job:{number}")).try_acquire();
-            within(ANSWER, "one of a hundred", call).await.unwrap_err()
+            within(CALL_TIMEOUT, "one of a hundred", call).await.unwrap_err()
         });
     }
     while let Some(error) = calls.join_next().await {
@@ -82,7 +86,7 @@ async fn shutdown_returns_while_server_hangs() {
     let _guard = manager.lock("job").acquire().await.unwrap();
     server.pause();
     let grace = ms(100);
-    within(grace + ANSWER, "shutdown", manager.shutdown(grace)).await;
+    within(grace + CALL_TIMEOUT, "shutdown", manager.shutdown(grace)).await;
 }
 
 #[tokio::test]
@@ -90,9 +94,9 @@ async fn inspect_and_force_release_report_killed_server() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     server.kill();
-    let error = soon("an answer", locks.inspect("job")).await.unwrap_err();
+    let error = soon("an error", locks.inspect("job")).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    let error = soon("an answer", locks.force_release("job")).await.unwrap_err();
+    let error = soon("an error", locks.force_release("job")).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
 }
 
@@ -102,7 +106,7 @@ async fn server_hang_during_wait_returns_unavailable_when_wait_ends() {
     let _held = manager.lock("job").acquire().await.unwrap();
     let another = LockManager::connect(server.url()).await.unwrap();
     let call = another.lock("job").wait(WAIT).acquire();
-    let mut call = std::pin::pin!(within(Policy::Retry.answers_within(), "the waiter", call));
+    let mut call = std::pin::pin!(within(Policy::Retry.time_limit(), "the waiter", call));
     poll_until(&mut call, until_subscribed(&server, "job")).await;
     server.pause();
     let error = call.await.unwrap_err();
@@ -119,7 +123,7 @@ async fn failed_release_keeps_body_result_and_retries_in_background() {
     for result in [Ok(42), Err("the body failed".to_owned())] {
         let (server, manager) = redis().await;
         let call = pause(&manager, &server, result.clone());
-        assert_eq!(within(ANSWER, "the call", call).await, result);
+        assert_eq!(within(CALL_TIMEOUT, "the call", call).await, result);
         server.resume();
         eventually("the lock is free", TIMEOUT, async || !server.exists("lock:job")).await;
     }
