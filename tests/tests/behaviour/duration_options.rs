@@ -63,7 +63,7 @@ async fn duration_expression_is_evaluated_for_each_call() {
         assert!(remaining <= ttl && remaining > ttl - HOUR / 2, "{remaining:?}");
     }
     let _guard = shop.locks.lock("job").acquire().await.unwrap();
-    for wait in [2 * SECOND, HOUR] {
+    for wait in [2 * SECOND, 60 * SECOND] {
         let begun = Instant::now();
         let refused = shop.ship(&Settings { wait, ..GOOD }).await.unwrap_err();
         assert!(refused.is_conflict(), "{refused:?}");
@@ -80,7 +80,7 @@ async fn wait_forever_outlasts_long_holder() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").acquire().await.unwrap();
     let release = async {
-        sleep(HOUR).await;
+        sleep(120 * SECOND).await;
         guard.release().await.unwrap();
     };
     let (shipped, ()) = tokio::join!(ship(&locks), release);

@@ -114,7 +114,7 @@ async fn max_hold_cancels_body_in_virtual_time() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_ends_in_virtual_time() {
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "30m", manager = locks)]
+    #[distributed_lock(key = "job", on_conflict = "retry", wait = "30m", backoff = "2h..2h", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
@@ -127,7 +127,7 @@ async fn wait_ends_in_virtual_time() {
 
 #[tokio::test(start_paused = true)]
 async fn expiry_wakes_waiter_in_virtual_time() {
-    #[distributed_lock(key = "job", on_conflict = "retry", wait = "3h", manager = locks)]
+    #[distributed_lock(key = "job", on_conflict = "retry", wait = "3h", backoff = "2h..2h", manager = locks)]
     async fn patient(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
@@ -165,7 +165,8 @@ async fn hold_at_least_ends_in_virtual_time() {
     let (locks, begun) = (LockManager::in_memory(), Instant::now());
     short(&locks).await.unwrap();
     assert!(begun.elapsed() >= HOUR || held(&locks, "job").await);
-    let next = locks.lock("job").wait(3 * HOUR).acquire().await.unwrap();
+    let request = locks.lock("job").wait(3 * HOUR).backoff(2 * HOUR, 2 * HOUR);
+    let next = request.acquire().await.unwrap();
     assert_at(begun, HOUR);
     next.release().await.unwrap();
 }

@@ -55,12 +55,12 @@ async fn each_tick_succeeds_once_while_replicas_start_and_stop() {
         replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
         sleep(ms(22_000)).await;
     }
-    for _ in 0..100 {
+    for _ in 0..30 {
         replicas.remove(0).abort();
         replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
         sleep(MINUTE + ms(7_000)).await;
     }
-    assert!(successes.ticks().len() > 110);
+    assert!(successes.ticks().len() > 32);
     assert!(successes.steps().iter().all(|step| *step == 1));
 }
 

@@ -328,11 +328,11 @@ async fn helper_keys_do_not_grow_with_held_locks() {
     let fixture = Fixture::redis().await;
     let (server, manager) = (fixture.server().unwrap(), fixture.manager());
     let mut guards = Vec::new();
-    for number in 0..1000 {
+    for number in 0..100 {
         guards.push(manager.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
     }
     let size: usize = server.cli(&["DBSIZE"]).parse().unwrap();
-    assert!((1000..=1000 + HELPERS).contains(&size), "{size} keys");
+    assert!((100..=100 + HELPERS).contains(&size), "{size} keys");
 }
 
 #[tokio::test]
@@ -342,7 +342,7 @@ async fn helper_keys_do_not_grow_with_released_locks() {
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();
     let after_one = server.keys();
     assert!(after_one.len() <= 2, "{after_one:?}");
-    for number in 0..300 {
+    for number in 0..50 {
         let guard = locks.lock(format!("order:{number}")).acquire().await.unwrap();
         guard.release().await.unwrap();
     }

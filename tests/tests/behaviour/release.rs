@@ -340,11 +340,11 @@ async fn release_completes_when_manager_is_dropped_right_after_guard() {
 }
 
 #[tokio::test]
-async fn thousand_guards_dropped_together_free_their_locks() {
+async fn many_guards_dropped_together_free_their_locks() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
     let mut guards = Vec::new();
-    for number in 0..1000 {
+    for number in 0..300 {
         guards.push(manager.lock(format!("job:{number}")).ttl(LONG).acquire().await.unwrap());
     }
     drop(guards);

@@ -80,7 +80,7 @@ async fn retry_uses_default_wait_of_manager() {
 }
 
 #[tokio::test]
-async fn all_waiters_acquire_lock_one_at_a_time() {
+async fn all_waiters_acquire_lock_without_overlap() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", manager = locks)]
     async fn alone(locks: LockManager, inside: Arc<AtomicBool>) -> Result<(), LockError> {
         assert!(!inside.swap(true, Ordering::SeqCst), "two bodies at once");
