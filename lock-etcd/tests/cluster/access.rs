@@ -95,7 +95,7 @@ async fn full_quota_fails_new_calls_but_not_renewals_and_releases() {
     let guard = locks.lock("held").acquire().await.unwrap();
     let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
     while client.put("ballast", vec![0; 100_000], None).await.is_ok() {}
-    let call = lock_tests::within(SOON, "the error", locks.lock("a").wait(LONG).acquire());
+    let call = lock_tests::within(TIMEOUT, "the error", locks.lock("a").wait(LONG).acquire());
     assert_says(&call.await.unwrap_err(), "etcdctl alarm disarm");
     guard.extend().await.unwrap();
     guard.release().await.unwrap();

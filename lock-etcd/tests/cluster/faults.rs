@@ -77,10 +77,10 @@ async fn late_renewal_does_not_shorten_a_later_one() {
     let cluster = EtcdCluster::start(1, &[]);
     let proxies = proxies(&cluster);
     let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);
-    direct.try_acquire("a", "the token", SOON).await.unwrap().unwrap();
+    direct.try_acquire("a", "the token", TIMEOUT).await.unwrap().unwrap();
     proxies[0].freeze_before_the(1, "the token");
     let overtake = async {
-        eventually("the write is held back", SOON, async || proxies[0].is_frozen()).await;
+        eventually("the write is held back", TIMEOUT, async || proxies[0].is_frozen()).await;
         tokio::time::sleep(Duration::from_secs(4)).await;
         let sent = Instant::now();
         assert_eq!(direct.renew("a", "the token", LONG).await.unwrap(), Ownership::Held);
@@ -105,7 +105,7 @@ async fn refused_acquire_keeps_the_lease_of_its_late_copy() {
     assert_eq!(delayed.try_acquire("a", "the token", LONG).await.unwrap(), None);
     direct.release("a", "holder").await.unwrap();
     let leases = || cluster.etcdctl("lease list");
-    eventually("the holder's lease is revoked", SOON, async || {
+    eventually("the holder's lease is revoked", TIMEOUT, async || {
         !leases().contains("found 2")
     })
     .await;

@@ -46,16 +46,16 @@ async fn renewals_and_waiting_calls_write_nothing() {
     let poll = Duration::from_millis(20);
     let waiter = tokio::spawn(other.lock("a").wait(LONG).backoff(poll, poll).acquire());
     let reads = || cluster.metric(0, "etcd_mvcc_range_total").unwrap();
-    eventually("a hundred requests without a write", SOON, async || {
+    eventually("a hundred requests without a write", TIMEOUT, async || {
         let (writes_before, reads_before) = (writes(&cluster), reads());
         until_renewed(guard.lease()).await;
-        eventually("a hundred requests", SOON, async || reads() > reads_before + 100.0).await;
+        eventually("a hundred requests", TIMEOUT, async || reads() > reads_before + 100.0).await;
         writes(&cluster) == writes_before
     })
     .await;
     guard.release().await.unwrap();
     waiter.await.unwrap().unwrap().release().await.unwrap();
-    eventually("no lease is left", SOON, async || {
+    eventually("no lease is left", TIMEOUT, async || {
         cluster.etcdctl("lease list").contains("found 0")
     })
     .await;
@@ -69,14 +69,14 @@ async fn call_and_takeover_each_take_three_round_trips() {
     let proxies = proxies(&cluster);
     let [holder, other] = [store_behind(&proxies).await, store_behind(&proxies).await].map(manager);
     proxies[0].set_rtt(RTT);
-    eventually("a call takes less than four round trips", SOON, async || {
+    eventually("a call takes less than four round trips", TIMEOUT, async || {
         let began = Instant::now();
         holder.lock("free").run(async {}).await.unwrap();
         began.elapsed() < RTT * 4
     })
     .await;
     let watchers = || cluster.metric(0, "etcd_debugging_mvcc_watcher_total").unwrap();
-    eventually("a takeover takes less than four round trips", SOON, async || {
+    eventually("a takeover takes less than four round trips", TIMEOUT, async || {
         let guard = holder.lock("held").acquire().await.unwrap();
         // Without the watch, this call would not poll again in time.
         let mut waiter = Box::pin(
@@ -86,7 +86,11 @@ async fn call_and_takeover_each_take_three_round_trips() {
                 .backoff(LONG, LONG)
                 .run(async { Instant::now() }),
         );
-        poll_until(&mut waiter, eventually("the watch", SOON, async || watchers() == 1.0)).await;
+        poll_until(
+            &mut waiter,
+            eventually("the watch", TIMEOUT, async || watchers() == 1.0),
+        )
+        .await;
         let released = Instant::now();
         let (_, acquired) = tokio::join!(guard.release(), waiter);
         acquired.unwrap() - released < RTT * 4
@@ -115,7 +119,7 @@ async fn call_dropped_at_each_await_leaves_no_lock() {
     let proxies = proxies(&cluster);
     let locks = manager(store_behind(&proxies).await);
     proxies[0].set_rtt(Duration::from_millis(40));
-    let is_free = async || drop(locks.lock("a").wait(SOON).acquire().await.unwrap());
+    let is_free = async || drop(locks.lock("a").wait(TIMEOUT).acquire().await.unwrap());
     drop_at_each_await(|| locks.lock("a").ttl(LONG).run(async {}), is_free)
         .await
         .unwrap();

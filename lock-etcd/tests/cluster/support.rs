@@ -5,10 +5,9 @@ use std::time::Duration;
 use lock_etcd::EtcdStore;
 use lock_runtime::LockManager;
 use lock_tests::Proxy;
+pub(crate) use lock_tests::TIMEOUT;
 use lock_tests::etcd::{EtcdCluster, url};
 
-/// The longest that something may take on a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 
 pub(crate) async fn store(cluster: &EtcdCluster) -> EtcdStore {

@@ -6,7 +6,7 @@ use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::eventually;
 use serde_json::json;
 
-use crate::support::{LATE, LONG_TTL, Namespace, secs};
+use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 
 /// Tries `key` with a new store each time, as a CronJob would. Returns when it was granted.
 async fn take_over(namespace: &Namespace, key: &str) -> Instant {
@@ -15,7 +15,7 @@ async fn take_over(namespace: &Namespace, key: &str) -> Instant {
         tokio::time::sleep(Duration::from_millis(100)).await;
         fence.unwrap().is_some()
     };
-    eventually("the takeover", LATE, is_granted).await;
+    eventually("the takeover", API_TIMEOUT, is_granted).await;
     Instant::now()
 }
 

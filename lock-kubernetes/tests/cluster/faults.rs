@@ -11,7 +11,7 @@ use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::{Proxy, at_rate, drop_at_each_await, eventually};
 use tokio::sync::Notify;
 
-use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
+use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
 
 fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
@@ -31,7 +31,7 @@ async fn a_denial_is_temporary_if_the_request_has_worked_before_or_the_server_wa
     let (has_worked, was_down, is_new) = (connect().await, connect().await, connect().await);
     has_worked.inspect("my-controller").await.unwrap();
     namespace.kubectl(&["delete", "rolebinding", "my-controller-leader-election"]);
-    eventually("the denial", LATE, async || {
+    eventually("the denial", API_TIMEOUT, async || {
         connect().await.inspect("my-controller").await.is_err()
     })
     .await;
@@ -194,7 +194,7 @@ async fn a_lease_that_cannot_be_deleted_does_not_stop_the_cleanup() {
         store.release(&key, "token").await.unwrap();
     }
     let names = || namespace.kubectl(&["get", "leases", "-ojsonpath={.items[*].metadata.name}"]);
-    eventually("the cleanup", LATE * 2, async || names() == "a").await;
+    eventually("the cleanup", API_TIMEOUT * 2, async || names() == "a").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,8 +210,14 @@ async fn at_40_ms_one_call_of_a_crowd_wins_and_a_dropped_call_leaves_no_lock() {
     assert_eq!(calls.iter().filter(|call| call.as_ref().unwrap().is_some()).count(), 1);
 
     // The ttl is far longer than the wait, so only a release lets the other manager in.
-    let call = || locks.lock("a").ttl(LONG_TTL).wait(LATE).run(tokio::task::yield_now());
-    let is_free = async || other.lock("a").wait(LATE).run(async {}).await.unwrap();
+    let call = || {
+        locks
+            .lock("a")
+            .ttl(LONG_TTL)
+            .wait(API_TIMEOUT)
+            .run(tokio::task::yield_now())
+    };
+    let is_free = async || other.lock("a").wait(API_TIMEOUT).run(async {}).await.unwrap();
     drop_at_each_await(call, is_free).await.unwrap();
 }
 
@@ -232,7 +238,7 @@ async fn a_lease_survives_a_pool_full_of_dead_connections() {
     // A renewal that was already in flight may change the Lease once.
     for _ in 0..2 {
         let before = renewed_at();
-        eventually("a renewal", LATE, async || {
+        eventually("a renewal", API_TIMEOUT, async || {
             assert!(guard.lease().is_held());
             renewed_at() != before
         })

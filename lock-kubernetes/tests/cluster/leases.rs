@@ -10,7 +10,7 @@ use lock_tests::kubernetes::ApiServer;
 use lock_tests::{Proxy, eventually, until_renewed};
 use serde_json::json;
 
-use crate::support::{LATE, LONG_TTL, Namespace, client, manager, secs};
+use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, client, manager, secs};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubectl_shows_the_holder_and_the_key() {
@@ -125,9 +125,9 @@ async fn a_watch_wakes_a_waiter_that_would_not_poll_for_minutes() {
     let (holder, waiter) = (namespace.manager("holder").await, manager(store, "waiter"));
     for (key, is_deleted) in [("released", false), ("deleted", true)] {
         let guard = holder.lock(key).ttl(LONG_TTL).acquire().await.unwrap();
-        let waiting = tokio::spawn(waiter.lock(key).wait(LATE).backoff(LONG_TTL, LONG_TTL).acquire());
+        let waiting = tokio::spawn(waiter.lock(key).wait(API_TIMEOUT).backoff(LONG_TTL, LONG_TTL).acquire());
         let is_watch = |request: &String| request.contains("watch=true") && request.contains(key);
-        eventually("the watch", LATE, async || {
+        eventually("the watch", API_TIMEOUT, async || {
             requests.lock().unwrap().iter().any(is_watch)
         })
         .await;
@@ -159,7 +159,7 @@ async fn unused_leases_that_we_created_are_deleted_and_no_others() {
         .map(|number| format!("order:{number}"))
         .chain(["foreign".to_owned()]);
     let call = async |key: String| {
-        let guard = locks.lock(key).wait(LATE).acquire().await.unwrap();
+        let guard = locks.lock(key).wait(API_TIMEOUT).acquire().await.unwrap();
         let fence = guard.fence();
         guard.release().await.unwrap();
         fence

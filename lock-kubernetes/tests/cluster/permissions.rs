@@ -9,7 +9,7 @@ use lock_tests::process::{self, Piped};
 use lock_tests::traces::Traces;
 use lock_tests::{Stopwatch, eventually};
 
-use crate::support::{LATE, Namespace, client, manager, secs};
+use crate::support::{API_TIMEOUT, Namespace, client, manager, secs};
 
 const ROLE: &str = include_str!("../../examples/role.yaml");
 const VERBS: &str = "get, create, update, watch";
@@ -25,7 +25,12 @@ fn account_without(namespace: &Namespace, missing: &str) -> PathBuf {
 }
 
 async fn error_of(locks: &LockManager) -> String {
-    let error = locks.lock("my-controller").wait(LATE).acquire().await.unwrap_err();
+    let error = locks
+        .lock("my-controller")
+        .wait(API_TIMEOUT)
+        .acquire()
+        .await
+        .unwrap_err();
     assert!(matches!(error, LockError::Unavailable { .. }), "{error}");
     error.to_string()
 }
@@ -90,7 +95,7 @@ async fn a_missing_permission_is_an_error_whose_command_grants_it() {
         let error = error_of(&locks).await;
         assert!(error.contains("forbidden"), "{error}");
         follow_advice(&namespace, &error);
-        eventually("the lock", LATE, async || {
+        eventually("the lock", API_TIMEOUT, async || {
             locks.lock("my-controller").acquire().await.is_ok()
         })
         .await;
@@ -112,7 +117,7 @@ async fn a_standby_learns_of_a_missing_permission_at_once_and_each_account_gets_
         let locks = manager(namespace.store_with(&config).await.0, "standby");
         follow_advice(&namespace, &error_of(&locks).await);
         let is_refused = async || matches!(locks.lock("my-controller").try_acquire().await, Ok(None));
-        eventually("a conflict", LATE, is_refused).await;
+        eventually("a conflict", API_TIMEOUT, is_refused).await;
     }
 }
 
@@ -130,7 +135,7 @@ async fn without_watch_a_waiter_warns_and_polls() {
         .acquire()
         .await
         .unwrap();
-    let waiter = tokio::spawn(locks.lock("my-controller").wait(LATE).acquire());
+    let waiter = tokio::spawn(locks.lock("my-controller").wait(API_TIMEOUT).acquire());
     until_warned(traces, &namespace, "cannot watch").await;
     guard.release().await.unwrap();
     drop(waiter.await.unwrap().unwrap());
@@ -162,7 +167,7 @@ async fn without_list_and_delete_many_leases_cause_a_warning() {
 async fn until_warned(traces: &Traces, namespace: &Namespace, text: &str) {
     let warnings =
         || traces.events(|event| event.is_warning() && event.fields.say(text) && event.fields.say(&namespace.name));
-    eventually("a warning", LATE, async || !warnings().is_empty()).await;
+    eventually("a warning", API_TIMEOUT, async || !warnings().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +191,7 @@ async fn a_missing_invalid_or_terminating_namespace_and_a_wrong_token_are_explai
 
     namespace.kubectl(&["delete", "namespace", &namespace.name, "--wait=false"]);
     let (locks, mut number) = (namespace.manager("web-1").await, 0);
-    eventually("the server knows of the deletion", LATE, async || {
+    eventually("the server knows of the deletion", API_TIMEOUT, async || {
         number += 1;
         let error = locks.lock(number.to_string()).acquire().await.err();
         error.is_some_and(|error| error.to_string().contains("use a namespace that is not being deleted"))

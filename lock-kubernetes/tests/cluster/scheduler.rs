@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use lock_tests::{Proxy, Stopwatch, eventually, until_renewed};
 
-use crate::support::{LATE, LONG_TTL, Namespace, secs};
+use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 
 const NAME: &str = "scheduler";
 
@@ -19,7 +19,7 @@ async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_o
     };
     let until_scheduler_leads = async || {
         let leads = async || !holder().is_empty() && !holder().starts_with("us_");
-        eventually("the scheduler leads", LATE, leads).await;
+        eventually("the scheduler leads", API_TIMEOUT, leads).await;
     };
     let start_scheduler = || {
         namespace
@@ -27,7 +27,7 @@ async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_o
             .scheduler(namespace.server.port(), &namespace.name, NAME, 6)
     };
     let locks = namespace.manager("us").await;
-    let request = || locks.lock(NAME).ttl(secs(4)).wait(LATE);
+    let request = || locks.lock(NAME).ttl(secs(4)).wait(API_TIMEOUT);
 
     // The scheduler leads for longer than its Lease lasts, and then stops.
     let scheduler = start_scheduler();
@@ -76,12 +76,18 @@ async fn the_late_release_of_a_scheduler_that_was_cut_off_does_not_admit_two_of_
     let holder = || namespace.lease(NAME)["spec"]["holderIdentity"].clone();
     let proxy = Proxy::to_port(namespace.server.port());
     let _scheduler = namespace.server.scheduler(proxy.port(), &namespace.name, NAME, 20);
-    eventually("the scheduler leads", LATE, async || holder().is_string()).await;
+    eventually("the scheduler leads", API_TIMEOUT, async || holder().is_string()).await;
     proxy.freeze();
     let (first, second) = (namespace.manager("first").await, namespace.manager("second").await);
-    let guard = first.lock(NAME).ttl(LONG_TTL).wait(LATE).acquire().await.unwrap();
+    let guard = first
+        .lock(NAME)
+        .ttl(LONG_TTL)
+        .wait(API_TIMEOUT)
+        .acquire()
+        .await
+        .unwrap();
     proxy.thaw();
-    eventually("the scheduler empties our Lease", LATE, async || holder() == "").await;
+    eventually("the scheduler empties our Lease", API_TIMEOUT, async || holder() == "").await;
     assert!(
         second
             .lock(NAME)

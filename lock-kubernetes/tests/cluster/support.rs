@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tower::util::MapRequestLayer;
 
 /// For what only has to happen at some time.
-pub(crate) const LATE: Duration = Duration::from_secs(60);
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 
 pub(crate) const fn secs(count: u64) -> Duration {
@@ -137,7 +137,7 @@ impl Namespace {
     pub(crate) fn until_allowed(&self, account: &str, verb: &str, resource: &str) {
         let user = format!("--as=system:serviceaccount:{}:{account}", self.name);
         let question = ["-n", &self.name, "auth", "can-i", verb, resource, &user];
-        lock_tests::eventually_blocking("the permission", LATE, || {
+        lock_tests::eventually_blocking("the permission", API_TIMEOUT, || {
             self.server.try_kubectl(&question, "").is_ok()
         });
     }

@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_tests::replication::info;
-use lock_tests::{Fixture, Proxy, Replication, Topology, each_backend, spawn, until_waited_for, within};
+use lock_tests::{
+    Fixture, Proxy, RedisServer, Replication, SOON, TIMEOUT, Topology, each_backend, spawn, until_waited_for, within,
+};
 
-use crate::support::{LATE, LONG, SOON, ask, job, ms, usual};
+use crate::support::{LONG, ms, polling_request, request, start_waiter};
 
 #[tokio::test]
 async fn five_hundred_calls_that_wait_for_a_distant_replica_all_run() {
@@ -24,12 +26,12 @@ async fn five_hundred_calls_that_wait_for_a_distant_replica_all_run() {
 #[tokio::test]
 async fn repeats_of_a_large_result_share_one_copy() {
     const SIZE: usize = 1_000_000;
-    let server = lock_tests::RedisServer::start();
+    let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(100));
     let locks = LockManager::connect(proxy.url()).await.unwrap();
     let call = async |text: String| {
         let body = async { Ok::<_, ()>(text) };
-        let output = usual(&locks).run_once(LONG, body).await;
+        let output = polling_request(&locks).run_once(LONG, body).await;
         assert_eq!(output.unwrap().unwrap().len(), SIZE);
     };
     call("x".repeat(SIZE)).await;
@@ -83,10 +85,15 @@ async fn a_distant_waiter_gets_a_result_whose_lock_stays_held() {
 async fn a_cached_result_does_not_wait_behind_a_call_without_once() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
-        let call = async |value: u8| job(locks).run_once(LONG, async { Ok::<_, ()>(value) }).await.unwrap();
+        let call = async |value: u8| {
+            request(locks)
+                .run_once(LONG, async { Ok::<_, ()>(value) })
+                .await
+                .unwrap()
+        };
         assert_eq!(call(1).await, Ok(1));
-        let _holder = job(locks).acquire().await.unwrap();
-        let _plain = ask(job(locks));
+        let _holder = request(locks).acquire().await.unwrap();
+        let _plain = start_waiter(request(locks));
         until_waited_for(locks, "job").await;
         assert_eq!(within(SOON, "the result", call(2)).await, Ok(1));
     })
@@ -97,15 +104,15 @@ async fn a_cached_result_does_not_wait_behind_a_call_without_once() {
 async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
-        let first = job(locks).permits(2).acquire().await.unwrap();
-        let _second = job(locks).permits(2).acquire().await.unwrap();
-        let older = ask(usual(other).permits(2));
+        let first = request(locks).permits(2).acquire().await.unwrap();
+        let _second = request(locks).permits(2).acquire().await.unwrap();
+        let older = start_waiter(polling_request(other).permits(2));
         until_waited_for(locks, "job").await;
-        assert!(job(locks).permits(8).try_acquire().await.unwrap().is_none());
-        let later = ask(usual(locks).permits(8));
+        assert!(request(locks).permits(8).try_acquire().await.unwrap().is_none());
+        let later = start_waiter(polling_request(locks).permits(8));
         first.release().await.unwrap();
-        let older = within(LATE, "the older call", older).await.unwrap();
-        let later = within(LATE, "the later call", later).await.unwrap();
+        let older = within(TIMEOUT, "the older call", older).await.unwrap();
+        let later = within(TIMEOUT, "the later call", later).await.unwrap();
         assert!(older.fence() < later.fence());
     })
     .await;
@@ -114,9 +121,15 @@ async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
 #[tokio::test]
 async fn a_holder_with_one_permit_admits_calls_with_more() {
     each_backend(async |fixture: Fixture| {
-        let mut holders = vec![job(fixture.manager()).permits(1).acquire().await.unwrap()];
+        let mut holders = vec![request(fixture.manager()).permits(1).acquire().await.unwrap()];
         for _ in 0..3 {
-            holders.extend(job(fixture.another_manager()).permits(3).try_acquire().await.unwrap());
+            holders.extend(
+                request(fixture.another_manager())
+                    .permits(3)
+                    .try_acquire()
+                    .await
+                    .unwrap(),
+            );
         }
         assert_eq!(holders.len(), 3);
     })

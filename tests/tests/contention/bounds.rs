@@ -2,18 +2,18 @@
 
 use lock_tests::RedisServer;
 
-use crate::neighbour::{Hold, Neighbour, holds};
+use crate::neighbour::{Contender, Hold, holds};
 use crate::support::median;
 
 /// A process with many tasks and one with a single task, which all want one lock until the single
 /// one had it so often.
 async fn crowd_and_single(body: &str, times: usize) -> Vec<Hold> {
     let server = RedisServer::start();
-    let mut crowd = Neighbour::start(&server.url(), true).await;
-    let mut single = Neighbour::start(&server.url(), true).await;
-    crowd.tell(&format!("loop job 32 {body}"));
+    let mut crowd = Contender::start(&server.url(), true).await;
+    let mut single = Contender::start(&server.url(), true).await;
+    crowd.send(&format!("loop job 32 {body}"));
     crowd.until_more_holds(1).await;
-    single.tell(&format!("loop job 1 {body}"));
+    single.send(&format!("loop job 1 {body}"));
     single.until_more_holds(times).await;
     holds(&mut [&mut crowd, &mut single]).await
 }
@@ -22,7 +22,7 @@ async fn crowd_and_single(body: &str, times: usize) -> Vec<Hold> {
 fn borne(holds: &[Hold]) -> Vec<u64> {
     let mine = holds.iter().filter(|hold| hold.process == 1);
     mine.map(|mine| {
-        let before = |hold: &&Hold| hold.process == 0 && hold.began > mine.asked && hold.began < mine.began;
+        let before = |hold: &&Hold| hold.process == 0 && hold.began > mine.requested && hold.began < mine.began;
         holds.iter().filter(before).count() as u64
     })
     .collect()

@@ -7,48 +7,50 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, Topology, each_backend, eventually, poll_until, until_waited_for, within};
+use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually, poll_until, until_waited_for, within};
 use tokio::sync::oneshot;
 
-use crate::support::{LATE, LONG, Waiting, ask, hold, job, ms};
+use crate::support::{LONG, Waiter, hold, ms, request, start_waiter};
 
 const RTT: Duration = ms(100);
 const CROWD: usize = 150;
 /// A third of what a burst of waiters needs if each waiter takes a round trip. The rest of it is
 /// room for a busy machine.
-const TOGETHER: Duration = Duration::from_secs(5);
+const BURST_LIMIT: Duration = Duration::from_secs(5);
 const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
 
 /// Connects first, so that the test's time is not spent on that.
-async fn far_away(topology: Topology) -> Fixture {
+async fn with_high_latency(topology: Topology) -> Fixture {
     let fixture = Fixture::remote(topology, ms(1)).await;
     fixture.proxies().iter().for_each(|proxy| proxy.set_rtt(RTT));
     fixture
 }
 
 async fn until_calls_wait(locks: &LockManager, calls: usize) {
-    eventually("the server knows all waiters", LATE, async || {
+    eventually("the server knows all waiters", TIMEOUT, async || {
         let holder = locks.inspect("job").await.unwrap();
         holder.is_some_and(|holder| holder.waiters() == calls as u64)
     })
     .await;
 }
 
-fn readers(locks: &LockManager, count: usize) -> Vec<Waiting> {
+fn readers(locks: &LockManager, count: usize) -> Vec<Waiter> {
     (0..count)
-        .map(|_| ask(job(locks).shared().backoff(ms(100), ms(200))))
+        .map(|_| start_waiter(request(locks).shared().backoff(ms(100), ms(200))))
         .collect()
 }
 
 #[tokio::test]
 async fn readers_are_admitted_together() {
     for topology in SERVERS {
-        let fixture = far_away(topology).await;
+        let fixture = with_high_latency(topology).await;
         let writer = hold(fixture.manager()).await;
         let readers = readers(fixture.another_manager(), CROWD);
         until_calls_wait(fixture.manager(), CROWD).await;
         drop(writer);
-        within(TOGETHER, topology.name(), try_join_all(readers)).await.unwrap();
+        within(BURST_LIMIT, topology.name(), try_join_all(readers))
+            .await
+            .unwrap();
     }
 }
 
@@ -56,23 +58,23 @@ async fn readers_are_admitted_together() {
 async fn free_permits_are_filled_together_and_no_more() {
     const PERMITS: usize = 120;
     for topology in SERVERS {
-        let fixture = far_away(topology).await;
+        let fixture = with_high_latency(topology).await;
         let writer = hold(fixture.manager()).await;
         let call = || {
-            job(fixture.another_manager())
+            request(fixture.another_manager())
                 .permits(PERMITS as u32)
                 .backoff(ms(100), ms(200))
         };
-        let mut first: Vec<_> = (0..CROWD).map(|_| ask(call())).collect();
+        let mut first: Vec<_> = (0..CROWD).map(|_| start_waiter(call())).collect();
         let rest = first.split_off(PERMITS);
         until_calls_wait(fixture.manager(), CROWD).await;
         drop(writer);
-        let holders = within(TOGETHER, topology.name(), try_join_all(first)).await.unwrap();
+        let holders = within(BURST_LIMIT, topology.name(), try_join_all(first)).await.unwrap();
         until_calls_wait(fixture.manager(), CROWD - PERMITS).await;
         let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
         assert_eq!(holder.shared_by(), PERMITS as u64);
         drop(holders);
-        within(LATE, "the rest", try_join_all(rest)).await.unwrap();
+        within(TIMEOUT, "the rest", try_join_all(rest)).await.unwrap();
     }
 }
 
@@ -85,17 +87,17 @@ async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
         let first = hold(writers).await;
         let early = readers(locks, 20);
         until_calls_wait(writers, 20).await;
-        let writer = ask(job(writers).backoff(ms(100), ms(200)));
+        let writer = start_waiter(request(writers).backoff(ms(100), ms(200)));
         until_calls_wait(writers, 21).await;
         let late = readers(locks, 20);
         until_calls_wait(writers, 41).await;
         drop(first);
-        let early = within(LATE, "the early readers", try_join_all(early)).await.unwrap();
+        let early = within(TIMEOUT, "the early readers", try_join_all(early)).await.unwrap();
         drop(early);
-        let writer = within(LATE, "the writer", writer).await.unwrap();
+        let writer = within(TIMEOUT, "the writer", writer).await.unwrap();
         let fence = writer.lease().fence();
         drop(writer);
-        for reader in within(LATE, "the late readers", try_join_all(late)).await.unwrap() {
+        for reader in within(TIMEOUT, "the late readers", try_join_all(late)).await.unwrap() {
             assert!(reader.lease().fence() > fence);
         }
     }
@@ -105,7 +107,7 @@ async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
 #[tokio::test]
 async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
     const WRITERS: u32 = 12;
-    let fixture = far_away(Topology::Postgres).await;
+    let fixture = with_high_latency(Topology::Postgres).await;
     let trial = async |number: u32| {
         let (written, request) = (AtomicU32::new(0), || {
             fixture.manager().lock(format!("job:{number}")).wait(LONG)
@@ -117,7 +119,7 @@ async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
             })
         };
         let read = async {
-            eventually("writers take turns", LATE, async || {
+            eventually("writers take turns", TIMEOUT, async || {
                 written.load(Ordering::Relaxed) >= 3
             })
             .await;
@@ -131,12 +133,12 @@ async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
 #[tokio::test]
 async fn all_callers_of_once_get_its_result_together() {
     for topology in SERVERS {
-        let fixture = far_away(topology).await;
+        let fixture = with_high_latency(topology).await;
         let runs = AtomicU32::new(0);
         let (finish, finished) = oneshot::channel::<()>();
         let finished = Mutex::new(Some(finished));
         let call = |locks| {
-            job(locks).backoff(ms(100), ms(200)).run_once(LONG, async {
+            request(locks).backoff(ms(100), ms(200)).run_once(LONG, async {
                 runs.fetch_add(1, Ordering::SeqCst);
                 let finished = finished.lock().unwrap().take();
                 finished.expect("it runs once").await.map(|()| 7)
@@ -146,7 +148,7 @@ async fn all_callers_of_once_get_its_result_together() {
         let mut calls = Box::pin(join_all(managers.into_iter().cycle().take(CROWD).map(call)));
         poll_until(&mut calls, until_calls_wait(fixture.manager(), CROWD - 1)).await;
         finish.send(()).unwrap();
-        for result in within(TOGETHER, topology.name(), calls).await {
+        for result in within(BURST_LIMIT, topology.name(), calls).await {
             assert_eq!(result.unwrap().unwrap(), 7);
         }
         assert_eq!(runs.into_inner(), 1);
@@ -158,15 +160,15 @@ async fn every_waiting_process_reads_a_result_without_getting_the_lock() {
     each_backend(async |fixture| {
         let third = fixture.builder().connect().await.unwrap();
         let (finish, finished) = oneshot::channel::<()>();
-        let mut first = Box::pin(job(fixture.manager()).hold_at_least(LONG).run_once(LONG, finished));
+        let mut first = Box::pin(request(fixture.manager()).hold_at_least(LONG).run_once(LONG, finished));
         let is_held = async || third.inspect("job").await.unwrap().is_some();
-        poll_until(&mut first, eventually("the lock is held", LATE, is_held)).await;
-        let wait = |locks| job(locks).run_once(LONG, async { Err::<(), _>("it has run again") });
+        poll_until(&mut first, eventually("the lock is held", TIMEOUT, is_held)).await;
+        let wait = |locks| request(locks).run_once(LONG, async { Err::<(), _>("it has run again") });
         let mut others = Box::pin(join_all([fixture.another_manager(), &third].map(wait)));
         poll_until(&mut others, until_calls_wait(&third, 2)).await;
         finish.send(()).unwrap();
         first.await.unwrap().unwrap();
-        for result in within(LATE, "the result", others).await {
+        for result in within(TIMEOUT, "the result", others).await {
             result.unwrap().unwrap();
         }
     })
@@ -194,7 +196,7 @@ async fn calls_with_one_busy_key_in_common_have_one_position_on_the_server() {
         );
         assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
         drop(holder);
-        within(LATE, "all calls run", calls).await.unwrap();
+        within(TIMEOUT, "all calls run", calls).await.unwrap();
     })
     .await;
 }
@@ -204,13 +206,13 @@ async fn a_call_that_waits_for_another_key_does_not_delay_those_behind_it() {
     each_backend(async |fixture| {
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
         let other = fixture.manager().lock("other").acquire().await.unwrap();
-        let blocked = ask(locks.lock_all(["job", "other"]).wait(LONG));
+        let blocked = start_waiter(locks.lock_all(["job", "other"]).wait(LONG));
         until_waited_for(locks, "job").await;
-        let behind = ask(locks.lock_all(["job", "free"]).wait(LONG));
+        let behind = start_waiter(locks.lock_all(["job", "free"]).wait(LONG));
         drop(holder);
-        drop(within(LATE, "the call behind it", behind).await.unwrap());
+        drop(within(TIMEOUT, "the call behind it", behind).await.unwrap());
         drop(other);
-        drop(within(LATE, "the blocked call", blocked).await.unwrap());
+        drop(within(TIMEOUT, "the blocked call", blocked).await.unwrap());
     })
     .await;
 }
@@ -220,10 +222,10 @@ async fn replays_of_a_result_do_not_cost_a_plain_waiter_its_position() {
     // Each poll of a waiter on PostgreSQL is like a notification.
     let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
-    let replay = || job(locks).run_once(LONG, async { Ok::<_, ()>(()) });
+    let replay = || request(locks).run_once(LONG, async { Ok::<_, ()>(()) });
     replay().await.unwrap().unwrap();
     let holder = hold(others).await;
-    let refund = ask(job(locks));
+    let refund = start_waiter(request(locks));
     until_calls_wait(others, 1).await;
     let token = || {
         fixture
@@ -238,10 +240,10 @@ async fn replays_of_a_result_do_not_cost_a_plain_waiter_its_position() {
         }
     };
     let before = polls();
-    poll_until(replays, eventually("it polls", LATE, async || polls() >= before + 3)).await;
+    poll_until(replays, eventually("it polls", TIMEOUT, async || polls() >= before + 3)).await;
     assert_eq!(token(), position);
     drop(holder);
-    drop(within(LATE, "the waiter", refund).await.unwrap());
+    drop(within(TIMEOUT, "the waiter", refund).await.unwrap());
 }
 
 #[tokio::test]
@@ -249,7 +251,7 @@ async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
     let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
     let (locks, proxy) = (fixture.another_manager(), &fixture.proxies()[0]);
     let _holder = hold(fixture.manager()).await;
-    let _calls = ["a", "b", "c"].map(|own| ask(locks.lock_all(["job", own]).wait(LONG)));
+    let _calls = ["a", "b", "c"].map(|own| start_waiter(locks.lock_all(["job", own]).wait(LONG)));
     until_calls_wait(locks, 3).await;
     let requests = || ["lock:a", "lock:b", "lock:c"].map(|own| proxy.requests_with(own));
     let before = requests();
@@ -258,25 +260,29 @@ async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
     fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
     fixture.server().unwrap().cli(&["FLUSHALL"]);
     let all_ask = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
-    eventually("each call asks the server", LATE, all_ask).await;
+    eventually("each call asks the server", TIMEOUT, all_ask).await;
 }
 
 #[tokio::test]
 async fn readers_of_several_keys_have_one_position_and_are_admitted_together() {
     for topology in SERVERS {
-        let fixture = far_away(topology).await;
+        let fixture = with_high_latency(topology).await;
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
         let report = |account| {
-            ask(locks
-                .lock_all([format!("account:{account}"), "job".to_owned()])
-                .shared()
-                .wait(LONG))
+            start_waiter(
+                locks
+                    .lock_all([format!("account:{account}"), "job".to_owned()])
+                    .shared()
+                    .wait(LONG),
+            )
         };
         let reports: Vec<_> = (0..CROWD).map(report).collect();
         until_calls_wait(locks, CROWD).await;
         assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
         drop(holder);
-        within(TOGETHER, topology.name(), try_join_all(reports)).await.unwrap();
+        within(BURST_LIMIT, topology.name(), try_join_all(reports))
+            .await
+            .unwrap();
     }
 }
 
@@ -301,7 +307,7 @@ async fn a_conflict_takes_one_round_trip() {
     let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     // Loads the script of an old server.
-    job(locks).run(async {}).await.unwrap();
+    request(locks).run(async {}).await.unwrap();
     fixture
         .server()
         .unwrap()
@@ -332,7 +338,7 @@ async fn a_caller_that_hangs_up_costs_one_release_for_each_key() {
         assert!(request.ttl(LONG).acquire().now_or_never().is_none());
     }
     // It waits for all releases.
-    locks.shutdown(LATE).await;
+    locks.shutdown(TIMEOUT).await;
     assert_eq!(fixture.server().unwrap().cli(&["KEYS", "lock:second:*"]), "");
     for key in ["a", "b", "c", "d"] {
         assert!(proxy.requests_with(&format!("second:{key}")) <= 2, "{key}");

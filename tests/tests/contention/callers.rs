@@ -6,46 +6,46 @@ use std::time::Duration;
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually, spawn, within};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn, within};
 
-use crate::support::{LATE, LONG, Room, ask, hold, job, manager, soon, until_they_wait};
+use crate::support::{CriticalSection, LONG, hold, manager, request, soon, start_waiter, until_processes_wait};
 
 #[distributed_lock(key = "job", ttl = "10m", manager = locks)]
-async fn fails(locks: &LockManager, room: &Room) -> Result<(), LockError> {
-    body(room).await;
+async fn fails(locks: &LockManager, section: &CriticalSection) -> Result<(), LockError> {
+    body(section).await;
     Ok(())
 }
 
 #[distributed_lock(key = "job", ttl = "10m", on_conflict = "skip", manager = locks)]
-async fn skips(locks: &LockManager, room: &Room) -> Result<Option<()>, LockError> {
-    body(room).await;
+async fn skips(locks: &LockManager, section: &CriticalSection) -> Result<Option<()>, LockError> {
+    body(section).await;
     Ok(Some(()))
 }
 
 #[distributed_lock(key = "job", ttl = "10m", on_conflict = "retry", wait = "10m", manager = locks)]
-async fn waits(locks: &LockManager, room: &Room) -> Result<(), LockError> {
-    body(room).await;
+async fn waits(locks: &LockManager, section: &CriticalSection) -> Result<(), LockError> {
+    body(section).await;
     Ok(())
 }
 
 /// What jobs are run with.
 #[derive(Clone)]
-struct Stage {
+struct JobState {
     locks: LockManager,
-    room: Room,
+    section: CriticalSection,
     ran: Arc<AtomicUsize>,
 }
 
-#[distributed_lock(key = "job", ttl = "10m", on_conflict = "queue", delay = "50ms", attempts = 1000, manager = &stage.locks)]
-async fn stored(#[state] stage: &Stage, number: u32) -> Result<Outcome<()>, LockError> {
-    body(&stage.room).await;
-    stage.ran.fetch_add(1, Ordering::SeqCst);
+#[distributed_lock(key = "job", ttl = "10m", on_conflict = "queue", delay = "50ms", attempts = 1000, manager = &state.locks)]
+async fn enqueues(#[state] state: &JobState, number: u32) -> Result<Outcome<()>, LockError> {
+    body(&state.section).await;
+    state.ran.fetch_add(1, Ordering::SeqCst);
     let _ = number;
     Ok(Outcome::Done(()))
 }
 
-async fn body(room: &Room) {
-    let _visit = room.enter(0, &current().unwrap());
+async fn body(section: &CriticalSection) {
+    let _entry = section.enter(0, &current().unwrap());
     tokio::task::yield_now().await;
 }
 
@@ -55,13 +55,13 @@ async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
-            let waiting: Vec<_> = (0..200).map(|_| ask(job(&locks))).collect();
-            until_they_wait(&fixture, 1).await;
-            let room = Room::default();
+            let waiters: Vec<_> = (0..200).map(|_| start_waiter(request(&locks))).collect();
+            until_processes_wait(&fixture, 1).await;
+            let section = CriticalSection::default();
             for locks in [&locks, fixture.manager()] {
-                let error = soon("an answer", fails(locks, &room)).await.unwrap_err();
+                let error = soon("an answer", fails(locks, &section)).await.unwrap_err();
                 assert!(error.is_conflict(), "{error:?}");
-                assert_eq!(soon("an answer", skips(locks, &room)).await.unwrap(), None);
+                assert_eq!(soon("an answer", skips(locks, &section)).await.unwrap(), None);
                 assert!(
                     soon("an answer", locks.lock("job").try_acquire())
                         .await
@@ -71,8 +71,8 @@ async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
                 let now = locks.lock("job").wait(Duration::ZERO).acquire();
                 assert!(soon("an answer", now).await.unwrap_err().is_conflict());
             }
-            assert!(room.visits().is_empty());
-            drop((guard, waiting));
+            assert!(section.entries().is_empty());
+            drop((guard, waiters));
         }
     })
     .await;
@@ -83,24 +83,24 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let managers = [manager(&fixture, hand_off).await, manager(&fixture, hand_off).await];
-            let room = Room::default();
+            let section = CriticalSection::default();
             let mut tasks = tokio::task::JoinSet::new();
             for number in 0..24 {
-                let (locks, room) = (managers[number % 2].clone(), room.clone());
+                let (locks, section) = (managers[number % 2].clone(), section.clone());
                 tasks.spawn(async move {
                     let mut ran = 0;
                     for _ in 0..10 {
                         match number % 3 {
                             0 => {
-                                waits(&locks, &room).await.unwrap();
+                                waits(&locks, &section).await.unwrap();
                                 ran += 1;
                                 continue;
                             }
-                            1 => match fails(&locks, &room).await {
+                            1 => match fails(&locks, &section).await {
                                 Ok(()) => ran += 1,
                                 Err(error) => assert!(error.is_conflict(), "{error:?}"),
                             },
-                            _ => ran += usize::from(skips(&locks, &room).await.unwrap().is_some()),
+                            _ => ran += usize::from(skips(&locks, &section).await.unwrap().is_some()),
                         }
                         // Refused calls in a tight loop would take the processor from the holders.
                         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -109,10 +109,10 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
                 });
             }
             let mut ran = 0;
-            while let Some(task) = within(LATE, "a task ends", tasks.join_next()).await {
+            while let Some(task) = within(TIMEOUT, "a task ends", tasks.join_next()).await {
                 ran += task.unwrap();
             }
-            assert_eq!(ran, room.visits().len(), "an answer does not say what was run");
+            assert_eq!(ran, section.entries().len(), "an answer does not say what was run");
         }
     })
     .await;
@@ -124,45 +124,47 @@ async fn jobs_run_beside_waiters_and_never_with_them() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
-            let room = Room::default();
-            let stage = Stage {
+            let section = CriticalSection::default();
+            let state = JobState {
                 locks: locks.clone(),
-                room: room.clone(),
+                section: section.clone(),
                 ran: Arc::default(),
             };
             let end = Arc::new(AtomicBool::new(false));
             let mut tasks = tokio::task::JoinSet::new();
             for number in 0..16 {
                 let locks = [&locks, fixture.another_manager()][number % 2].clone();
-                let (room, end) = (room.clone(), end.clone());
+                let (section, end) = (section.clone(), end.clone());
                 tasks.spawn(async move {
                     while !end.load(Ordering::SeqCst) {
-                        waits(&locks, &room).await.unwrap();
+                        waits(&locks, &section).await.unwrap();
                         tokio::time::sleep(Duration::from_millis(2)).await;
                     }
                 });
             }
             let stop = Arc::new(tokio::sync::Notify::new());
             let worker = {
-                let (stop, worker) = (stop.clone(), locks.worker().state(stage.clone()));
+                let (stop, worker) = (stop.clone(), locks.worker().state(state.clone()));
                 spawn(async move { worker.run_until(async move { stop.notified().await }).await })
             };
             let mut was_stored = 0;
             for number in 0..CALLS {
-                let outcome = soon("a call is stored or done", stored(&stage, number)).await.unwrap();
+                let outcome = soon("a call is stored or done", enqueues(&state, number))
+                    .await
+                    .unwrap();
                 was_stored += usize::from(matches!(outcome, Outcome::Queued(_)));
             }
-            eventually("all calls were run", LATE, async || {
-                stage.ran.load(Ordering::SeqCst) >= CALLS as usize
+            eventually("all calls were run", TIMEOUT, async || {
+                state.ran.load(Ordering::SeqCst) >= CALLS as usize
             })
             .await;
             println!("on {}: {was_stored} of {CALLS} calls were stored", fixture.name());
             end.store(true, Ordering::SeqCst);
-            while let Some(task) = within(LATE, "a task ends", tasks.join_next()).await {
+            while let Some(task) = within(TIMEOUT, "a task ends", tasks.join_next()).await {
                 task.unwrap();
             }
             stop.notify_one();
-            within(LATE, "the worker ends", worker).await.unwrap().unwrap();
+            within(TIMEOUT, "the worker ends", worker).await.unwrap().unwrap();
             let free = soon("the lock is free", locks.lock("job").ttl(LONG).acquire()).await;
             free.unwrap().release().await.unwrap();
         }

@@ -2,8 +2,11 @@
 
 use lock_tests::{Fixture, RedisServer};
 
-use crate::neighbour::{Hold, Neighbour, holds};
-use crate::support::{Room, Waiting, ask, ask_all, hold, job, manager, served, until_queued, until_they_wait};
+use crate::neighbour::{Contender, Hold, holds};
+use crate::support::{
+    CriticalSection, Waiter, hold, manager, request, served, start_waiter, start_waiters, until_processes_wait,
+    until_queued,
+};
 
 const PROCESSES: usize = 4;
 
@@ -11,16 +14,16 @@ const PROCESSES: usize = 4;
 /// stopped.
 async fn together(hand_off: bool) -> Vec<Hold> {
     let server = RedisServer::start();
-    let mut neighbours = Vec::new();
+    let mut contenders = Vec::new();
     for _ in 0..PROCESSES {
-        neighbours.push(Neighbour::start(&server.url(), hand_off).await);
+        contenders.push(Contender::start(&server.url(), hand_off).await);
     }
-    for neighbour in &mut neighbours {
-        neighbour.tell("loop job 8 1");
-        neighbour.until_more_holds(1).await;
+    for contender in &mut contenders {
+        contender.send("loop job 8 1");
+        contender.until_more_holds(1).await;
     }
-    neighbours[0].until_more_holds(if hand_off { 500 } else { 150 }).await;
-    let holds = holds(&mut neighbours.iter_mut().collect::<Vec<_>>()).await;
+    contenders[0].until_more_holds(if hand_off { 500 } else { 150 }).await;
+    let holds = holds(&mut contenders.iter_mut().collect::<Vec<_>>()).await;
     let first = |process| holds.iter().find(|hold| hold.process == process).map(|hold| hold.began);
     let last = |process| {
         holds
@@ -68,15 +71,15 @@ async fn served_as(fixture: &Fixture, hand_off: bool, arrivals: &[usize], expect
         managers.push(manager(fixture, hand_off).await);
     }
     let guard = hold(fixture.manager()).await;
-    let mut waiting: Vec<Waiting> = Vec::new();
+    let mut waiters: Vec<Waiter> = Vec::new();
     let mut there = std::collections::HashSet::new();
     for process in arrivals {
-        waiting.push(ask(job(&managers[*process])));
+        waiters.push(start_waiter(request(&managers[*process])));
         there.insert(process);
-        until_they_wait(fixture, there.len()).await;
+        until_processes_wait(fixture, there.len()).await;
     }
     guard.release().await.unwrap();
-    let order = served(waiting, &Room::default()).await;
+    let order = served(waiters, &CriticalSection::default()).await;
     assert_eq!(
         order, expected,
         "they came from the processes {arrivals:?}, hand-off: {hand_off}"
@@ -99,17 +102,17 @@ async fn with_hand_off_the_waiters_of_a_process_may_go_together_and_the_next_pro
     let server = fixture.server().unwrap();
     let (one, two) = (manager(&fixture, true).await, manager(&fixture, true).await);
     let guard = hold(fixture.manager()).await;
-    let mut waiting = ask_all(&fixture, (0..10).map(|_| job(&one))).await;
-    waiting.push_back(ask(job(&two)));
+    let mut waiters = start_waiters(&fixture, (0..10).map(|_| request(&one))).await;
+    waiters.push_back(start_waiter(request(&two)));
     until_queued(server, 2).await;
-    waiting.extend((0..10).map(|_| ask(job(&one))));
+    waiters.extend((0..10).map(|_| start_waiter(request(&one))));
     guard.release().await.unwrap();
-    let order = served(waiting.into(), &Room::default()).await;
+    let order = served(waiters.into(), &CriticalSection::default()).await;
     // Those of one process keep their order, and the other's caller comes after those who were
     // there before it.
-    let ours: Vec<_> = order.iter().copied().filter(|who| *who != 10).collect();
+    let ours: Vec<_> = order.iter().copied().filter(|id| *id != 10).collect();
     assert!(ours.is_sorted(), "{order:?}");
-    let theirs = order.iter().position(|who| *who == 10).unwrap();
+    let theirs = order.iter().position(|id| *id == 10).unwrap();
     println!("the other process' caller was number {theirs} of 21");
     assert!(theirs >= 1, "{order:?}");
 }

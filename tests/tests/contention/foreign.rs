@@ -7,9 +7,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, current};
-use lock_tests::{RedisServer, eventually, spawn, within};
+use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LATE, LONG, Room, SOON, Waiting, all_served, ask, hold, job, soon, until_queued, usual};
+use crate::support::{
+    CriticalSection, LONG, Waiter, all_served, hold, polling_request, request, soon, start_waiter, until_queued,
+};
 
 const DELETE: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
@@ -19,8 +21,10 @@ async fn connect(server: &RedisServer) -> LockManager {
 }
 
 /// Calls with the usual re-checks, because a foreign client wakes nobody.
-fn waiters(locks: &LockManager) -> Vec<Waiting> {
-    (0..10).map(|_| ask(locks.lock("job").ttl(LONG).wait(LONG))).collect()
+fn waiters(locks: &LockManager) -> Vec<Waiter> {
+    (0..10)
+        .map(|_| start_waiter(locks.lock("job").ttl(LONG).wait(LONG)))
+        .collect()
 }
 
 #[tokio::test]
@@ -28,10 +32,15 @@ async fn a_foreign_client_that_releases_without_a_message_does_not_block_the_wai
     let server = RedisServer::start();
     for locks in [connect(&server).await, connect(&server).await] {
         assert_eq!(server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "60000"]), "OK");
-        let waiting = waiters(&locks);
+        let waiters = waiters(&locks);
         until_queued(&server, 1).await;
         assert_eq!(server.cli(&["EVAL", DELETE, "1", "lock:job", "foreign"]), "1");
-        let served = within(SOON, "the waiters go on", all_served(waiting, &Room::default())).await;
+        let served = within(
+            SOON,
+            "the waiters go on",
+            all_served(waiters, &CriticalSection::default()),
+        )
+        .await;
         assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
     }
 }
@@ -41,13 +50,18 @@ async fn a_foreign_lock_without_a_ttl_is_waited_for_until_it_is_deleted() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["SET", "lock:job", "foreign"]);
-    let mut waiting = waiters(&locks);
-    let early = tokio::time::timeout(SOON, &mut waiting[0]).await;
+    let mut waiters = waiters(&locks);
+    let early = tokio::time::timeout(SOON, &mut waiters[0]).await;
     assert!(early.is_err(), "a foreign lock was taken");
     assert_eq!(server.get("lock:job").as_deref(), Some("foreign"));
     assert_eq!(server.ttl("lock:job"), None, "a foreign lock was given a ttl");
     server.cli(&["DEL", "lock:job"]);
-    let served = within(SOON, "the waiters go on", all_served(waiting, &Room::default())).await;
+    let served = within(
+        SOON,
+        "the waiters go on",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
 }
 
@@ -57,11 +71,11 @@ async fn a_foreign_lock_that_expires_wakes_the_waiters() {
     let locks = connect(&server).await;
     server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "1500"]);
     let before = Instant::now();
-    let waiting = (0..10).map(|_| ask(job(&locks))).collect();
+    let waiters = (0..10).map(|_| start_waiter(request(&locks))).collect();
     let served = within(
         Duration::from_millis(1500) + SOON,
         "the line goes on",
-        all_served(waiting, &Room::default()),
+        all_served(waiters, &CriticalSection::default()),
     )
     .await;
     assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
@@ -74,12 +88,12 @@ async fn a_foreign_client_cannot_take_what_we_hold_however_often_it_is_passed_on
     let server = Arc::new(RedisServer::start());
     let locks = connect(&server).await;
     let guard = hold(&locks).await;
-    let waiting: Vec<_> = (0..MANY).map(|_| ask(usual(&locks))).collect();
+    let waiters: Vec<_> = (0..MANY).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(&server, 1).await;
-    let shared: Arc<Shared> = Arc::default();
+    let shared: Arc<Resource> = Arc::default();
     let foreign = shared.foreign_client(&server, "lock:job");
     guard.release().await.unwrap();
-    let calls = waiting.into_iter().map(|call| {
+    let calls = waiters.into_iter().map(|call| {
         let shared = &shared;
         async move {
             let guard = call.await.unwrap();
@@ -91,7 +105,7 @@ async fn a_foreign_client_cannot_take_what_we_hold_however_often_it_is_passed_on
         }
     });
     let begun = Instant::now();
-    within(LATE, "all are served", futures_util::future::join_all(calls)).await;
+    within(TIMEOUT, "all are served", futures_util::future::join_all(calls)).await;
     let between = shared.foreign.load(Ordering::SeqCst);
     println!(
         "{MANY} were served within {:?}; the foreign client came in between {between} times",
@@ -103,17 +117,17 @@ async fn a_foreign_client_cannot_take_what_we_hold_however_often_it_is_passed_on
 
 /// What all of them want: who is in it, ours or foreign.
 #[derive(Default)]
-struct Shared {
+struct Resource {
     inside: Mutex<Option<&'static str>>,
     ours: AtomicUsize,
     foreign: AtomicUsize,
     end: AtomicBool,
 }
 
-impl Shared {
-    fn enter(&self, who: &'static str) {
-        let before = self.inside.lock().unwrap().replace(who);
-        assert_eq!(before, None, "{who} is not alone");
+impl Resource {
+    fn enter(&self, id: &'static str) {
+        let before = self.inside.lock().unwrap().replace(id);
+        assert_eq!(before, None, "{id} is not alone");
     }
 
     fn leave(&self) {
@@ -121,7 +135,7 @@ impl Shared {
     }
 
     /// One that takes the lock over and over, until the end.
-    fn foreign_client(self: &Arc<Shared>, server: &Arc<RedisServer>, key: &'static str) -> JoinHandle<()> {
+    fn foreign_client(self: &Arc<Resource>, server: &Arc<RedisServer>, key: &'static str) -> JoinHandle<()> {
         let (server, shared) = (Arc::clone(server), Arc::clone(self));
         std::thread::spawn(move || {
             while !shared.end.load(Ordering::SeqCst) {
@@ -142,7 +156,7 @@ impl Shared {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
     let server = Arc::new(RedisServer::start());
-    let shared: Arc<Shared> = Arc::default();
+    let shared: Arc<Resource> = Arc::default();
     let connect = || LockManager::builder().url(server.url()).namespace("").connect();
     let managers = [connect().await.unwrap(), connect().await.unwrap()];
     let ours: Vec<_> = (0..6)
@@ -165,7 +179,7 @@ async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
         })
         .collect();
     let foreign = shared.foreign_client(&server, "job");
-    eventually("both go on", LATE, async || {
+    eventually("both go on", TIMEOUT, async || {
         shared.ours.load(Ordering::SeqCst) > 100 && shared.foreign.load(Ordering::SeqCst) > 10
     })
     .await;
@@ -181,9 +195,9 @@ async fn a_key_of_another_type_is_an_error_forevery_caller_and_is_left_alone() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["RPUSH", "lock:job", "a"]);
-    let calls = (0..20).map(|_| job(&locks).acquire());
-    for answer in soon("all are answered", futures_util::future::join_all(calls)).await {
-        let error = answer.unwrap_err();
+    let calls = (0..20).map(|_| request(&locks).acquire());
+    for result in soon("all are answered", futures_util::future::join_all(calls)).await {
+        let error = result.unwrap_err();
         assert!(!error.is_conflict() && !error.is_lost(), "{error:?}");
     }
     assert_eq!(server.cli(&["LRANGE", "lock:job", "0", "-1"]), "a");

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock};
-use lock_tests::{Fixture, RedisServer, each_backend, eventually, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
 
 use crate::support::{
-    LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait, usual,
+    CriticalSection, Entry, Waiter, hold, manager, ms, polling_request, request, served, soon, start_waiter,
+    until_processes_wait, until_queued,
 };
 
 /// The token that the server has for each hold, hold by hold, when many calls wait for a lock that
@@ -19,19 +20,19 @@ async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
     let locks = manager(&fixture, hand_off).await;
     let server = fixture.server().unwrap();
     let guard = hold(fixture.another_manager()).await;
-    let (room, tokens): (Room, Mutex<Vec<String>>) = (Room::default(), Mutex::default());
-    let calls = (0..waiters).map(|who| {
-        let (locks, room, tokens) = (&locks, &room, &tokens);
+    let (section, tokens): (CriticalSection, Mutex<Vec<String>>) = (CriticalSection::default(), Mutex::default());
+    let calls = (0..waiters).map(|id| {
+        let (locks, section, tokens) = (&locks, &section, &tokens);
         async move {
             let body = async {
-                let visit = room.enter(who, &current().unwrap());
+                let entry = section.enter(id, &current().unwrap());
                 tokens.lock().unwrap().push(server.get("lock:job").unwrap());
                 if !body.is_zero() {
                     tokio::time::sleep(body).await;
                 }
-                drop(visit);
+                drop(entry);
             };
-            job(locks).run(body).await.unwrap();
+            request(locks).run(body).await.unwrap();
         }
     });
     let release = async {
@@ -39,7 +40,7 @@ async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
         guard.release().await.unwrap();
     };
     let all = futures_util::future::join(futures_util::future::join_all(calls), release);
-    within(LATE * 2, "all had their turn", all).await;
+    within(TIMEOUT * 2, "all had their turn", all).await;
     tokens.into_inner().unwrap()
 }
 
@@ -48,7 +49,7 @@ fn runs(tokens: &[String]) -> Vec<usize> {
     tokens.chunk_by(|one, next| one == next).map(<[String]>::len).collect()
 }
 
-fn no_token_comes_back(tokens: &[String]) {
+fn assert_no_token_returns(tokens: &[String]) {
     let different: HashSet<_> = tokens.iter().collect();
     assert_eq!(different.len(), runs(tokens).len(), "a token came back");
 }
@@ -56,7 +57,7 @@ fn no_token_comes_back(tokens: &[String]) {
 #[tokio::test]
 async fn a_lease_has_at_most_64_holds() {
     let tokens = tokens(true, 300, Duration::ZERO).await;
-    no_token_comes_back(&tokens);
+    assert_no_token_returns(&tokens);
     let runs = runs(&tokens);
     println!("holds under each token: {runs:?}");
     assert!(runs.iter().all(|run| *run <= 64), "{runs:?}");
@@ -67,7 +68,7 @@ async fn a_lease_has_at_most_64_holds() {
 #[tokio::test]
 async fn a_lease_is_handed_on_for_at_most_a_tenth_of_a_second() {
     let tokens = tokens(true, 24, ms(30)).await;
-    no_token_comes_back(&tokens);
+    assert_no_token_returns(&tokens);
     let runs = runs(&tokens);
     println!("holds of 30 ms under each token: {runs:?}");
     // After 30, 60 and 90 ms; not after 120.
@@ -78,7 +79,7 @@ async fn a_lease_is_handed_on_for_at_most_a_tenth_of_a_second() {
 #[tokio::test]
 async fn without_hand_off_each_hold_has_a_token_of_its_own() {
     let tokens = tokens(false, 50, Duration::ZERO).await;
-    no_token_comes_back(&tokens);
+    assert_no_token_returns(&tokens);
     assert_eq!(runs(&tokens), [1; 50]);
 }
 
@@ -93,9 +94,9 @@ async fn a_lease_is_not_handed_off_to_a_caller_that_came_after_its_grant() {
         let before = server.get("lock:job");
         // Who comes within a millisecond still belongs to those who were there.
         eventually("it is too late", SOON, async || got.elapsed() > ms(1)).await;
-        let waiting = ask(job(&locks));
+        let waiters = start_waiter(request(&locks));
         guard.release().await.unwrap();
-        let guard = soon("the waiter is served", waiting).await.unwrap();
+        let guard = soon("the waiter is served", waiters).await.unwrap();
         assert_ne!(server.get("lock:job"), before, "the lease was handed on to a newcomer");
         guard.release().await.unwrap();
     }
@@ -107,7 +108,10 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     let (locks, other) = (manager(&fixture, true).await, fixture.another_manager());
     let server = fixture.server().unwrap();
     let guard = hold(other).await;
-    let (first, mut leaving) = (ask(usual(&locks)), Box::pin(usual(&locks).acquire()));
+    let (first, mut leaving) = (
+        start_waiter(polling_request(&locks)),
+        Box::pin(polling_request(&locks).acquire()),
+    );
     assert!(futures_util::poll!(&mut leaving).is_pending());
     until_queued(server, 1).await;
     guard.release().await.unwrap();
@@ -115,39 +119,39 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     // Somebody else has the lock now. All keys draw their fencing tokens from one stream.
     server.cli(&["SET", "lock:job", "theirs", "PX", "500"]);
     let fence = other.lock("later").acquire().await.unwrap().lease().fence();
-    let newcomer = ask(usual(&locks));
+    let newcomer = start_waiter(polling_request(&locks));
     drop((leaving, first));
-    assert!(within(LATE, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
+    assert!(within(TIMEOUT, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 
 /// A lease of `ttl` that was handed off at least three times, its present hold, and calls that wait
 /// behind it.
-async fn handed_on(
+async fn after_hand_offs(
     server: &RedisServer,
     locks: &LockManager,
     ttl: Duration,
-) -> (lock_runtime::LockGuard, Vec<Waiting>) {
+) -> (lock_runtime::LockGuard, Vec<Waiter>) {
     let other = LockManager::connect(&server.url()).await.unwrap();
-    let request = || job(locks).ttl(ttl).renew_every(ttl / 20);
+    let request = || request(locks).ttl(ttl).renew_every(ttl / 20);
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < LATE, "no lease is handed on three times");
+        assert!(start.elapsed() < TIMEOUT, "no lease is handed on three times");
         let guard = hold(&other).await;
-        let mut waiting: std::collections::VecDeque<_> = (0..6).map(|_| ask(request())).collect();
+        let mut waiters: std::collections::VecDeque<_> = (0..6).map(|_| start_waiter(request())).collect();
         until_queued(server, 1).await;
         guard.release().await.unwrap();
-        let mut guard = soon("the first", waiting.pop_front().unwrap()).await.unwrap();
+        let mut guard = soon("the first", waiters.pop_front().unwrap()).await.unwrap();
         let token = server.get("lock:job");
         for _ in 0..3 {
             guard.release().await.unwrap();
-            guard = soon("the next", waiting.pop_front().unwrap()).await.unwrap();
+            guard = soon("the next", waiters.pop_front().unwrap()).await.unwrap();
         }
         if server.get("lock:job") == token {
-            return (guard, waiting.into());
+            return (guard, waiters.into());
         }
         // The machine was paused meanwhile, and a new lease was got: once more.
-        drop((guard, waiting));
-        eventually("all is over", LATE, async || server.keys().len() <= 1).await;
+        drop((guard, waiters));
+        eventually("all is over", TIMEOUT, async || server.keys().len() <= 1).await;
     }
 }
 
@@ -156,20 +160,20 @@ async fn the_present_holder_learns_of_its_loss_on_time_when_the_server_dies_afte
     let ttl = Duration::from_secs(3);
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let (guard, waiting) = handed_on(&server, &locks, ttl).await;
+    let (guard, waiters) = after_hand_offs(&server, &locks, ttl).await;
     server.kill();
     let killed = Instant::now();
     let lease = guard.lease().clone();
-    let looks = spawn(async move {
+    let check = spawn(async move {
         tokio::time::sleep_until((killed + ttl).into()).await;
         assert!(!lease.is_held(), "held when its ttl {ttl:?} is over");
     });
     let reason = within(ttl + SOON, "the loss", guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Expired);
-    looks.await.unwrap();
-    for call in waiting {
-        let answer = tokio::time::timeout(ms(10), call).await;
-        assert!(!matches!(answer, Ok(Ok(_))), "a waiter got the lock of a dead server");
+    check.await.unwrap();
+    for call in waiters {
+        let result = tokio::time::timeout(ms(10), call).await;
+        assert!(!matches!(result, Ok(Ok(_))), "a waiter got the lock of a dead server");
     }
 }
 
@@ -178,7 +182,7 @@ async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs
 {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let (guard, waiting) = handed_on(&server, &locks, Duration::from_secs(4)).await;
+    let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(4)).await;
     let before = server.get("lock:job");
     server.cli(&["DEL", "lock:job"]);
     // The next waiter may take the lock before the holder's renewal.
@@ -187,11 +191,11 @@ async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs
     let fence = guard.fence();
     assert!(guard.release().await.unwrap_err().is_lost());
     let tokens: Arc<Mutex<Vec<String>>> = Arc::default();
-    let room = Room::default();
-    for call in waiting {
+    let section = CriticalSection::default();
+    for call in waiters {
         let guard = soon("a waiter is served", call).await.unwrap();
         assert!(guard.fence() > fence);
-        let _visit = room.enter(0, guard.lease());
+        let _entry = section.enter(0, guard.lease());
         tokens.lock().unwrap().push(server.get("lock:job").unwrap());
         drop(guard);
     }
@@ -209,7 +213,7 @@ async fn a_lease_is_renewed_for_whoever_has_it_after_hand_offs() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let ttl = ms(1500);
-    let (guard, waiting) = handed_on(&server, &locks, ttl).await;
+    let (guard, waiters) = after_hand_offs(&server, &locks, ttl).await;
     let start = Instant::now();
     eventually("two ttls passed", ttl * 2 + SOON, async || {
         guard.lease().ensure_held().unwrap();
@@ -217,20 +221,20 @@ async fn a_lease_is_renewed_for_whoever_has_it_after_hand_offs() {
     })
     .await;
     guard.release().await.unwrap();
-    let order = served(waiting, &Room::default()).await;
+    let order = served(waiters, &CriticalSection::default()).await;
     assert_eq!(order, [0, 1]);
 }
 
 /// Takes its time to go, and is in the room until then.
-struct Slow(Option<Visit>);
+struct SlowDrop(Option<Entry>);
 
-impl Slow {
-    fn enters(&mut self, visit: Visit) {
-        self.0 = Some(visit);
+impl SlowDrop {
+    fn keep(&mut self, entry: Entry) {
+        self.0 = Some(entry);
     }
 }
 
-impl Drop for Slow {
+impl Drop for SlowDrop {
     fn drop(&mut self) {
         std::thread::sleep(ms(2));
         drop(self.0.take());
@@ -238,17 +242,17 @@ impl Drop for Slow {
 }
 
 #[distributed_lock(key = "job", ttl = "10m", on_conflict = "retry", wait = "10m", manager = locks)]
-async fn leaves_with_its_parameters(
+async fn enter_until_drop(
     locks: &LockManager,
-    who: usize,
-    room: &Room,
+    id: usize,
+    section: &CriticalSection,
     tokens: &Mutex<HashSet<String>>,
-    mut slow: Slow,
+    mut slow: SlowDrop,
 ) -> Result<(), LockError> {
     let holder = locks.inspect("job").await?.expect("it is held");
     tokens.lock().unwrap().insert(holder.token().to_owned());
-    slow.enters(room.enter(who, &current().unwrap()));
-    match who % 3 {
+    slow.keep(section.enter(id, &current().unwrap()));
+    match id % 3 {
         0 => {}
         1 => tokio::task::yield_now().await,
         _ => panic!("this body panics because the test wants it to"),
@@ -262,23 +266,23 @@ async fn a_lease_is_handed_on_when_all_that_the_body_had_is_gone() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let (room, tokens) = (Room::default(), Arc::<Mutex<HashSet<String>>>::default());
+        let (section, tokens) = (CriticalSection::default(), Arc::<Mutex<HashSet<String>>>::default());
         let calls: Vec<_> = (0..WAITERS)
-            .map(|who| {
-                let (locks, room, tokens) = (locks.clone(), room.clone(), Arc::clone(&tokens));
-                spawn(async move { leaves_with_its_parameters(&locks, who, &room, &tokens, Slow(None)).await })
+            .map(|id| {
+                let (locks, section, tokens) = (locks.clone(), section.clone(), Arc::clone(&tokens));
+                spawn(async move { enter_until_drop(&locks, id, &section, &tokens, SlowDrop(None)).await })
             })
             .collect();
-        until_they_wait(&fixture, 1).await;
+        until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
-        for (who, call) in calls.into_iter().enumerate() {
-            let ended = within(LATE, "a call ends", call).await;
+        for (id, call) in calls.into_iter().enumerate() {
+            let ended = within(TIMEOUT, "a call ends", call).await;
             match ended {
                 Ok(ran) => ran.unwrap(),
-                Err(panicked) => assert_eq!(who % 3, 2, "{panicked}"),
+                Err(panicked) => assert_eq!(id % 3, 2, "{panicked}"),
             }
         }
-        assert_eq!(room.counts(WAITERS), [1; WAITERS]);
+        assert_eq!(section.counts(WAITERS), [1; WAITERS]);
         let leases = tokens.lock().unwrap().len();
         assert!(fixture.server().is_none() || leases < WAITERS, "no lease was handed on");
     })
@@ -289,8 +293,8 @@ async fn a_lease_is_handed_on_when_all_that_the_body_had_is_gone() {
 async fn a_lease_that_was_handed_off_is_free_when_the_last_holder_has_finished() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    let (guard, waiting) = handed_on(&server, &locks, Duration::from_secs(5)).await;
-    drop(waiting);
+    let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(5)).await;
+    drop(waiters);
     drop(guard);
     eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
 }

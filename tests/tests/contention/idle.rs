@@ -7,14 +7,14 @@ use futures_util::future::join_all;
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup};
 use tokio::time::sleep;
 
-use crate::neighbour::Neighbour;
+use crate::neighbour::Contender;
 
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(20);
 
 /// How often each thread of the process went to sleep by itself, and so how often it had been
 /// awake.
-fn switches(process: u32) -> HashMap<String, u64> {
+fn context_switches(process: u32) -> HashMap<String, u64> {
     let tasks = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
     let of = |task: std::io::Result<std::fs::DirEntry>| {
         let path = task.ok()?.path();
@@ -31,16 +31,16 @@ fn switches(process: u32) -> HashMap<String, u64> {
 }
 
 /// Uses locks on `url` in a process of its own, and then counts how often that wakes up.
-async fn wakes_seldom(url: &str) {
-    let mut program = Neighbour::start(url, true).await;
-    program.tell("use");
-    program.says("used").await;
+async fn assert_idle(url: &str) {
+    let mut program = Contender::start(url, true).await;
+    program.send("use");
+    program.until_line("used").await;
     // What was begun may come to rest first.
     sleep(Duration::from_secs(2)).await;
     let start = Instant::now();
-    let before = switches(program.id());
+    let before = context_switches(program.id());
     sleep(WINDOW).await;
-    let after = switches(program.id());
+    let after = context_switches(program.id());
     let woken = |(thread, count): (&String, &u64)| {
         let woken = count - before.get(thread).copied().unwrap_or(0);
         (woken > 0).then(|| (thread.clone(), woken))
@@ -63,5 +63,5 @@ async fn an_idle_program_wakes_at_most_once_a_second() {
         cluster.url(),
         redlock.url(),
     ];
-    join_all(urls.iter().map(|url| wakes_seldom(url))).await;
+    join_all(urls.iter().map(|url| assert_idle(url))).await;
 }

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, each_backend, spawn, within};
 
-use crate::neighbour::Neighbour;
+use crate::neighbour::Contender;
 use crate::support::{
-    DEAD_CLAIM, Room, SOON, all_served, ask, helper_keys, hold, job, manager, ms, until_only, until_queued,
-    until_they_wait, usual,
+    CriticalSection, DEAD_WAITER_DELAY, all_served, helper_keys, hold, manager, ms, polling_request, request,
+    start_waiter, until_only, until_processes_wait, until_queued,
 };
 
 async fn connect(server: &RedisServer) -> LockManager {
@@ -21,39 +21,39 @@ async fn killed_at_the_front(often: &str, behind: fn(&LockManager) -> LockReques
     let (holder, locks) = (connect(&server).await, connect(&server).await);
     let helpers = helper_keys(&server, &holder).await;
     let guard = hold(&holder).await;
-    let mut front = Neighbour::start(&server.url(), true).await;
-    front.tell(&format!("keep job 600000 {often}"));
+    let mut front = Contender::start(&server.url(), true).await;
+    front.send(&format!("keep job 600000 {often}"));
     until_queued(&server, 1).await;
-    let waiting: Vec<_> = (0..5).map(|_| ask(behind(&locks))).collect();
+    let waiters: Vec<_> = (0..5).map(|_| start_waiter(behind(&locks))).collect();
     until_queued(&server, 2).await;
     front.kill();
     let released = Instant::now();
     guard.release().await.unwrap();
     let order = within(
-        DEAD_CLAIM + SOON,
+        DEAD_WAITER_DELAY + SOON,
         "the others go on",
-        all_served(waiting, &Room::default()),
+        all_served(waiters, &CriticalSection::default()),
     )
     .await;
     println!("a dead waiter at the front cost {:?}", released.elapsed());
     assert_eq!(order, [0, 1, 2, 3, 4]);
-    assert!(!front.has_got());
+    assert!(!front.has_acquired());
     until_only(&server, &helpers).await;
 }
 
 #[tokio::test]
 async fn a_process_killed_while_it_is_the_next_waiter_delays_the_others_little() {
-    killed_at_the_front("usual", usual).await;
+    killed_at_the_front("usual", polling_request).await;
 }
 
 #[tokio::test]
 async fn a_killed_next_waiter_delays_little_also_if_it_checked_seldom() {
-    killed_at_the_front("seldom", usual).await;
+    killed_at_the_front("seldom", polling_request).await;
 }
 
 #[tokio::test]
 async fn a_killed_next_waiter_delays_little_also_if_the_others_check_seldom() {
-    killed_at_the_front("usual", job).await;
+    killed_at_the_front("usual", request).await;
 }
 
 #[tokio::test]
@@ -64,18 +64,23 @@ async fn several_killed_waiters_delay_the_others_little_each() {
     let guard = hold(&holder).await;
     let mut dead = Vec::new();
     for number in 1..=DEAD as usize {
-        let mut one = Neighbour::start(&server.url(), number % 2 == 0).await;
-        one.tell("keep job 600000 usual");
+        let mut one = Contender::start(&server.url(), number % 2 == 0).await;
+        one.send("keep job 600000 usual");
         until_queued(&server, number).await;
         dead.push(one);
     }
-    let waiting: Vec<_> = (0..5).map(|_| ask(usual(&locks))).collect();
+    let waiters: Vec<_> = (0..5).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(&server, DEAD as usize + 1).await;
-    dead.iter_mut().for_each(Neighbour::kill);
+    dead.iter_mut().for_each(Contender::kill);
     let released = Instant::now();
     guard.release().await.unwrap();
-    let bound = DEAD_CLAIM * DEAD + SOON;
-    within(bound, "the others go on", all_served(waiting, &Room::default())).await;
+    let bound = DEAD_WAITER_DELAY * DEAD + SOON;
+    within(
+        bound,
+        "the others go on",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     println!("{DEAD} dead waiters cost {:?}", released.elapsed());
 }
 
@@ -84,20 +89,20 @@ async fn a_process_killed_while_it_holds_costs_its_ttl() {
     let ttl = Duration::from_secs(2);
     let server = RedisServer::start();
     let locks = connect(&server).await;
-    let mut holder = Neighbour::start(&server.url(), true).await;
-    holder.tell("keep job 2000 seldom");
-    let fence = holder.got().await;
-    let waiting: Vec<_> = (0..5).map(|_| ask(job(&locks))).collect();
+    let mut holder = Contender::start(&server.url(), true).await;
+    holder.send("keep job 2000 seldom");
+    let fence = holder.until_acquired().await;
+    let waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
     until_queued(&server, 1).await;
     holder.kill();
     let left = server
         .ttl("lock:job")
         .expect("a dead process leaves its lock to the ttl");
     assert!(left <= ttl);
-    let room = Room::default();
-    let order = within(left + SOON, "the others go on", all_served(waiting, &room)).await;
+    let section = CriticalSection::default();
+    let order = within(left + SOON, "the others go on", all_served(waiters, &section)).await;
     assert_eq!(order, [0, 1, 2, 3, 4]);
-    assert!(room.fence() > fence);
+    assert!(section.fence() > fence);
 }
 
 #[tokio::test]
@@ -105,15 +110,20 @@ async fn a_process_killed_in_the_moment_when_it_is_given_the_lock_costs_the_othe
     let server = RedisServer::start();
     let (holder, locks) = (connect(&server).await, connect(&server).await);
     let guard = hold(&holder).await;
-    let mut front = Neighbour::start(&server.url(), true).await;
-    front.tell("keep job 1000 usual");
+    let mut front = Contender::start(&server.url(), true).await;
+    front.send("keep job 1000 usual");
     until_queued(&server, 1).await;
-    let waiting: Vec<_> = (0..3).map(|_| ask(usual(&locks))).collect();
+    let waiters: Vec<_> = (0..3).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(&server, 2).await;
     guard.release().await.unwrap();
     front.kill();
-    let bound = Duration::from_secs(1) + DEAD_CLAIM + SOON;
-    let order = within(bound, "the others go on", all_served(waiting, &Room::default())).await;
+    let bound = Duration::from_secs(1) + DEAD_WAITER_DELAY + SOON;
+    let order = within(
+        bound,
+        "the others go on",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     assert_eq!(order, [0, 1, 2]);
 }
 
@@ -123,13 +133,13 @@ async fn when_the_caller_that_came_first_gives_up_the_others_go_on() {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
-            let mut waiting: Vec<_> = (0..6).map(|_| ask(job(&locks))).collect();
-            until_they_wait(&fixture, 1).await;
-            drop(waiting.remove(0));
-            drop(waiting.remove(0));
+            let mut waiters: Vec<_> = (0..6).map(|_| start_waiter(request(&locks))).collect();
+            until_processes_wait(&fixture, 1).await;
+            drop(waiters.remove(0));
+            drop(waiters.remove(0));
             guard.release().await.unwrap();
-            let room = Room::default();
-            let order = within(SOON, "the others go on", all_served(waiting, &room)).await;
+            let section = CriticalSection::default();
+            let order = within(SOON, "the others go on", all_served(waiters, &section)).await;
             assert_eq!(order, [0, 1, 2, 3]);
         }
     })
@@ -143,11 +153,11 @@ async fn when_the_task_of_the_caller_that_came_first_is_aborted_the_others_go_on
             let locks = manager(&fixture, hand_off).await;
             for round in 0..20 {
                 let guard = hold(fixture.another_manager()).await;
-                let first = ask(job(&locks));
-                let waiting: Vec<_> = (0..4).map(|_| ask(job(&locks))).collect();
+                let first = start_waiter(request(&locks));
+                let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
                 // In some rounds as soon as it has asked, in others when it surely is in the queue.
                 if round % 2 == 0 {
-                    until_they_wait(&fixture, 1).await;
+                    until_processes_wait(&fixture, 1).await;
                 }
                 // Before, with, or after the release.
                 let release = async {
@@ -164,8 +174,13 @@ async fn when_the_task_of_the_caller_that_came_first_is_aborted_the_others_go_on
                     drop(first);
                 };
                 futures_util::future::join(release, abort).await;
-                let room = Room::default();
-                let order = within(SOON + DEAD_CLAIM, "the others go on", all_served(waiting, &room)).await;
+                let section = CriticalSection::default();
+                let order = within(
+                    SOON + DEAD_WAITER_DELAY,
+                    "the others go on",
+                    all_served(waiters, &section),
+                )
+                .await;
                 assert_eq!(order, [0, 1, 2, 3]);
             }
         }
@@ -178,7 +193,7 @@ async fn when_the_runtime_of_the_caller_that_came_first_ends_the_others_go_on() 
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let (asked, has_asked) = std::sync::mpsc::channel();
+        let (requested, has_requested) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let first = locks.clone();
         let thread = std::thread::spawn(move || {
@@ -188,20 +203,20 @@ async fn when_the_runtime_of_the_caller_that_came_first_ends_the_others_go_on() 
                 .build()
                 .unwrap();
             let _inside = runtime.enter();
-            let _first = ask(job(&first));
-            asked.send(()).unwrap();
+            let _first = start_waiter(request(&first));
+            requested.send(()).unwrap();
             let _ = ended.recv();
         });
-        has_asked.recv().unwrap();
-        let waiting: Vec<_> = (0..4).map(|_| ask(job(&locks))).collect();
-        until_they_wait(&fixture, 1).await;
+        has_requested.recv().unwrap();
+        let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
+        until_processes_wait(&fixture, 1).await;
         end.send(()).unwrap();
         tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         guard.release().await.unwrap();
         let order = within(
-            SOON + DEAD_CLAIM,
+            SOON + DEAD_WAITER_DELAY,
             "the others go on",
-            all_served(waiting, &Room::default()),
+            all_served(waiters, &CriticalSection::default()),
         )
         .await;
         assert_eq!(order, [0, 1, 2, 3]);
@@ -214,16 +229,18 @@ async fn a_caller_that_is_not_polled_any_more_lets_the_others_go_on_when_it_is_d
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let mut first = Box::pin(job(&locks).acquire());
+        let mut first = Box::pin(request(&locks).acquire());
         assert!(tokio::time::timeout(ms(100), first.as_mut()).await.is_err());
-        let waiting: Vec<_> = (0..4).map(|_| ask(job(&locks))).collect();
-        until_they_wait(&fixture, 1).await;
+        let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
+        until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
-        let room = Room::default();
-        let others = spawn(async move { all_served(waiting, &room).await });
+        let section = CriticalSection::default();
+        let others = spawn(async move { all_served(waiters, &section).await });
         tokio::time::sleep(ms(100)).await;
         drop(first);
-        let order = within(SOON + DEAD_CLAIM, "the others go on", others).await.unwrap();
+        let order = within(SOON + DEAD_WAITER_DELAY, "the others go on", others)
+            .await
+            .unwrap();
         assert_eq!(order, [0, 1, 2, 3]);
     })
     .await;

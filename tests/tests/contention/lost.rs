@@ -4,10 +4,11 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager, LostReason};
-use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, spawn, within};
 
 use crate::support::{
-    DEAD_CLAIM, LATE, LONG, Room, SOON, Waiting, all_served, ask, manager, ms, soon, until_queued, until_they_wait,
+    CriticalSection, DEAD_WAITER_DELAY, LONG, Waiter, all_served, manager, ms, soon, start_waiter,
+    until_processes_wait, until_queued,
 };
 
 /// A request that is renewed ten times a second, so that what happens to the key is noticed soon,
@@ -24,7 +25,7 @@ fn watched(locks: &LockManager) -> lock_runtime::LockRequest {
 struct Scene {
     fixture: Fixture,
     guard: LockGuard,
-    waiting: Vec<Waiting>,
+    waiters: Vec<Waiter>,
 }
 
 async fn scene(fixture: Fixture, hand_off: bool) -> Scene {
@@ -32,17 +33,17 @@ async fn scene(fixture: Fixture, hand_off: bool) -> Scene {
     let (one, two) = (manager(&fixture, hand_off).await, manager(&fixture, hand_off).await);
     // The holder got the lock while its neighbours waited already, so that it may hand it on.
     let before = fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap();
-    let first = ask(watched(&one));
-    until_they_wait(&fixture, 1).await;
-    let mut waiting: Vec<_> = (0..5).map(|_| ask(watched(&one))).collect();
-    waiting.extend((0..5).map(|_| ask(watched(&two))));
-    until_they_wait(&fixture, 2).await;
+    let first = start_waiter(watched(&one));
+    until_processes_wait(&fixture, 1).await;
+    let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(watched(&one))).collect();
+    waiters.extend((0..5).map(|_| start_waiter(watched(&two))));
+    until_processes_wait(&fixture, 2).await;
     before.release().await.unwrap();
     let guard = soon("the first gets the lock", first).await.unwrap();
     Scene {
         fixture,
         guard,
-        waiting,
+        waiters,
     }
 }
 
@@ -58,11 +59,11 @@ impl Scene {
         } else {
             Some(self.guard)
         };
-        let (room, begun) = (Room::default(), Instant::now());
-        let served = within(LATE / 3, "the others go on", all_served(self.waiting, &room)).await;
+        let (section, begun) = (CriticalSection::default(), Instant::now());
+        let served = within(TIMEOUT / 3, "the others go on", all_served(self.waiters, &section)).await;
         assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
         println!("the others went on within {:?}", begun.elapsed());
-        assert!(room.first_fence() > fence, "the loss did not end the fence {fence}");
+        assert!(section.first_fence() > fence, "the loss did not end the fence {fence}");
         drop(kept);
     }
 }
@@ -117,16 +118,16 @@ async fn without_hand_off_the_others_go_on_also_while_the_holder_of_a_lost_lease
 async fn a_body_that_goes_on_after_its_lease_was_lost_does_not_keep_others_of_its_process_waiting() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
-        let room = Room::default();
+        let section = CriticalSection::default();
         let body = async {
             assert!(locks.force_release("job").await.unwrap());
             soon("the loss", lock_runtime::current().unwrap().lost()).await;
             // A task is a stranger to the body around it.
-            let calls = (0..2).map(|who| {
-                let (request, room) = (watched(&locks), room.clone());
+            let calls = (0..2).map(|id| {
+                let (request, section) = (watched(&locks), section.clone());
                 let call = async move {
                     let guard = request.acquire().await.unwrap();
-                    drop(room.enter(who, guard.lease()));
+                    drop(section.enter(id, guard.lease()));
                     guard.release().await.unwrap();
                 };
                 spawn(call)
@@ -138,7 +139,7 @@ async fn a_body_that_goes_on_after_its_lease_was_lost_does_not_keep_others_of_it
                 .for_each(Result::unwrap);
         };
         watched(&locks).continue_when_lost().run(body).await.unwrap();
-        assert_eq!(room.counts(2), [1, 1]);
+        assert_eq!(section.counts(2), [1, 1]);
     })
     .await;
 }
@@ -151,15 +152,15 @@ async fn no_waiter_gets_the_lock_while_a_foreign_client_that_replaced_the_holder
     let reason = soon("the holder is told", scene.guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Taken);
     assert!(scene.guard.release().await.unwrap_err().is_lost());
-    let mut calls = futures_util::future::select_all(scene.waiting);
+    let mut calls = futures_util::future::select_all(scene.waiters);
     let early = tokio::time::timeout(ms(1500), &mut calls).await;
     assert!(early.is_err(), "somebody was handed a lost lease");
     assert_eq!(server.get("lock:job").as_deref(), Some("thief"));
     server.cli(&["DEL", "lock:job"]);
     let order = within(
-        SOON + DEAD_CLAIM,
+        SOON + DEAD_WAITER_DELAY,
         "the others go on",
-        all_served(calls.into_inner(), &Room::default()),
+        all_served(calls.into_inner(), &CriticalSection::default()),
     )
     .await;
     assert_eq!(order.len(), 10);
@@ -181,16 +182,16 @@ async fn the_others_go_on_when_the_server_comes_back_empty() {
         let connect = || LockManager::builder().url(server.url()).hand_off(hand_off).connect();
         let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
         let guard = watched(&one).acquire().await.unwrap();
-        let mut waiting: Vec<_> = (0..5).map(|_| ask(watched(&one))).collect();
-        waiting.extend((0..5).map(|_| ask(watched(&two))));
+        let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(watched(&one))).collect();
+        waiters.extend((0..5).map(|_| start_waiter(watched(&two))));
         until_queued(&server, 2).await;
         server.restart();
         let reason = within(SOON * 3, "the holder is told", guard.lease().lost()).await;
         assert!(GONE.contains(&reason), "{reason:?}");
-        let (fence, room) = (guard.fence().get(), Room::default());
+        let (fence, section) = (guard.fence().get(), CriticalSection::default());
         drop(guard);
-        let order = within(LATE, "the others go on", all_served(waiting, &room)).await;
-        assert!(room.first_fence() > fence);
+        let order = within(TIMEOUT, "the others go on", all_served(waiters, &section)).await;
+        assert!(section.first_fence() > fence);
         assert_eq!(order.len(), 10);
     }
 }
@@ -205,8 +206,8 @@ async fn waiters_that_the_server_forgot_join_its_queue_again() {
         connect().await.unwrap(),
     );
     let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
-    let mut waiting: Vec<_> = (0..5).map(|_| ask(watched(&one))).collect();
-    waiting.extend((0..5).map(|_| ask(watched(&two))));
+    let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(watched(&one))).collect();
+    waiters.extend((0..5).map(|_| start_waiter(watched(&two))));
     until_queued(&server, 2).await;
     for key in server.keys() {
         if key != "lock:job" {
@@ -214,6 +215,11 @@ async fn waiters_that_the_server_forgot_join_its_queue_again() {
         }
     }
     guard.release().await.unwrap();
-    let order = within(SOON + DEAD_CLAIM, "all go on", all_served(waiting, &Room::default())).await;
+    let order = within(
+        SOON + DEAD_WAITER_DELAY,
+        "all go on",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     assert_eq!(order.len(), 10);
 }

@@ -4,15 +4,17 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, LockRequest, LostReason};
-use lock_tests::{Fixture, each_backend, eventually, within};
+use lock_tests::{Fixture, SOON, TIMEOUT, each_backend, eventually, within};
 
-use crate::support::{LATE, LONG, SOON, ask, ask_all, drift, hold, job, manager, ms, soon, until_they_wait};
+use crate::support::{
+    LONG, drift, hold, manager, ms, request, soon, start_waiter, start_waiters, until_processes_wait,
+};
 
 /// What a waiter asks for, and the ttl in it.
-type Wish = (fn(LockRequest) -> LockRequest, Duration);
+type Options = (fn(LockRequest) -> LockRequest, Duration);
 
 /// Different wishes, next to each other in every order.
-const WISHES: &[Wish] = &[
+const OPTIONS: &[Options] = &[
     (|lock| lock.ttl(ms(2000)), ms(2000)),
     (|lock| lock.ttl(ms(2000)).never_renew(), ms(2000)),
     (|lock| lock.ttl(ms(2000)).never_renew(), ms(2000)),
@@ -30,18 +32,18 @@ const WISHES: &[Wish] = &[
 
 /// Lets them all have the lock, one after the other, each for 15 ms at least; `look` sees each in
 /// its first moment, with the moment in which the one before it ended.
-async fn one_after_the_other(
+async fn acquire_in_turn(
     fixture: &Fixture,
     locks: &LockManager,
-    look: impl Fn(usize, &lock_runtime::LockGuard, Instant),
+    check: impl Fn(usize, &lock_runtime::LockGuard, Instant),
 ) {
     let guard = hold(fixture.another_manager()).await;
-    let waiting = ask_all(fixture, WISHES.iter().map(|(wish, _)| wish(job(locks)))).await;
+    let waiters = start_waiters(fixture, OPTIONS.iter().map(|(options, _)| options(request(locks)))).await;
     let mut ended = Instant::now();
     guard.release().await.unwrap();
-    for (number, call) in waiting.into_iter().enumerate() {
+    for (number, call) in waiters.into_iter().enumerate() {
         let guard = soon("the next is served", call).await.unwrap();
-        look(number, &guard, ended);
+        check(number, &guard, ended);
         tokio::time::sleep(ms(15)).await;
         ended = Instant::now();
         guard.release().await.unwrap();
@@ -54,8 +56,8 @@ async fn the_remaining_time_is_right_from_the_first_moment() {
         for hand_off in [true, false] {
             println!("on {}, hand-off: {hand_off}", fixture.name());
             let locks = manager(&fixture, hand_off).await;
-            one_after_the_other(&fixture, &locks, |number, guard, _| {
-                let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
+            acquire_in_turn(&fixture, &locks, |number, guard, _| {
+                let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
                 assert!(guard.lease().is_held());
                 assert!(left <= ttl - drift(ttl), "{number}: {left:?} of {ttl:?} are left");
                 // A server that gives the lock on may give a short time first, which is renewed
@@ -76,10 +78,10 @@ async fn a_waiters_lease_has_its_own_ttl_soon_after_it_began() {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let ttl = Duration::from_secs(60);
-            let requests = [60, 60, 20, 60].map(|ttl| job(&locks).ttl(Duration::from_secs(ttl)));
-            let waiting = ask_all(&fixture, requests).await;
+            let requests = [60, 60, 20, 60].map(|ttl| request(&locks).ttl(Duration::from_secs(ttl)));
+            let waiters = start_waiters(&fixture, requests).await;
             guard.release().await.unwrap();
-            for (number, call) in waiting.into_iter().enumerate() {
+            for (number, call) in waiters.into_iter().enumerate() {
                 let guard = soon("the next is served", call).await.unwrap();
                 let ttl = if number == 2 { ttl / 3 } else { ttl };
                 eventually("it has its whole ttl", SOON, async || {
@@ -99,8 +101,8 @@ async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
         for hand_off in [true, false] {
             println!("on {}, hand-off: {hand_off}", fixture.name());
             let locks = manager(&fixture, hand_off).await;
-            one_after_the_other(&fixture, &locks, |number, guard, ended| {
-                let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
+            acquire_in_turn(&fixture, &locks, |number, guard, ended| {
+                let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
                 if [1, 2, 7, 8].contains(&number) {
                     let valid_until = Instant::now() + left;
                     let whole = ended + ttl - drift(ttl);
@@ -126,12 +128,12 @@ async fn a_lease_that_is_never_renewed_has_its_whole_ttl_however_long_its_caller
             for holder in [&locks, fixture.another_manager()] {
                 println!("on {}, hand-off: {hand_off}", fixture.name());
                 let guard = hold(holder).await;
-                let waiting = ask(job(&locks).ttl(ttl).never_renew());
-                until_they_wait(&fixture, 1).await;
+                let waiters = start_waiter(request(&locks).ttl(ttl).never_renew());
+                until_processes_wait(&fixture, 1).await;
                 tokio::time::sleep(ms(800)).await;
                 let ended = Instant::now();
                 guard.release().await.unwrap();
-                let guard = soon("it is served", waiting).await.unwrap();
+                let guard = soon("it is served", waiters).await.unwrap();
                 let valid_until = Instant::now() + guard.lease().remaining();
                 let short = (ended + ttl - drift(ttl)).saturating_duration_since(valid_until);
                 assert!(short < ttl / 10, "{short:?} of its {ttl:?} were gone before it began");
@@ -148,8 +150,8 @@ async fn the_server_knows_the_ttl_of_the_present_holder() {
     let server = fixture.server().unwrap();
     for hand_off in [true, false] {
         let locks = manager(&fixture, hand_off).await;
-        one_after_the_other(&fixture, &locks, |number, guard, _| {
-            let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
+        acquire_in_turn(&fixture, &locks, |number, guard, _| {
+            let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
             let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
             assert!(
                 on_server <= ttl,
@@ -171,10 +173,10 @@ async fn a_lease_that_is_never_renewed_ends_after_its_ttl_also_behind_others() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let ttl = ms(1500);
-        let before = ask(job(&locks).ttl(ttl));
-        until_they_wait(&fixture, 1).await;
-        let never = ask(job(&locks).ttl(ttl).never_renew());
-        let behind = ask(job(&locks).ttl(ttl));
+        let before = start_waiter(request(&locks).ttl(ttl));
+        until_processes_wait(&fixture, 1).await;
+        let never = start_waiter(request(&locks).ttl(ttl).never_renew());
+        let behind = start_waiter(request(&locks).ttl(ttl));
         guard.release().await.unwrap();
         soon("the one before", before).await.unwrap().release().await.unwrap();
         let never = soon("the one", never).await.unwrap();
@@ -194,10 +196,10 @@ async fn max_hold_counts_from_the_hold_of_its_own() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let max_hold = ms(1200);
-        let before = (0..3).map(|_| job(&locks).ttl(ms(1000)).max_hold(max_hold));
-        let before = ask_all(&fixture, before).await;
-        let limited = ask(job(&locks).ttl(ms(1000)).max_hold(max_hold));
-        let behind = ask(job(&locks).ttl(ms(1000)));
+        let before = (0..3).map(|_| request(&locks).ttl(ms(1000)).max_hold(max_hold));
+        let before = start_waiters(&fixture, before).await;
+        let limited = start_waiter(request(&locks).ttl(ms(1000)).max_hold(max_hold));
+        let behind = start_waiter(request(&locks).ttl(ms(1000)));
         guard.release().await.unwrap();
         let mut ended = Instant::now();
         for call in before {
@@ -222,14 +224,14 @@ async fn no_max_hold_is_taken_over_from_the_hold_before() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let limited = ask(job(&locks).ttl(ms(1000)).max_hold(ms(1000)));
-        until_they_wait(&fixture, 1).await;
-        let free = ask(job(&locks).ttl(ms(1000)));
+        let limited = start_waiter(request(&locks).ttl(ms(1000)).max_hold(ms(1000)));
+        until_processes_wait(&fixture, 1).await;
+        let free = start_waiter(request(&locks).ttl(ms(1000)));
         guard.release().await.unwrap();
         soon("the limited one", limited).await.unwrap().release().await.unwrap();
         let free = soon("the free one", free).await.unwrap();
         let start = Instant::now();
-        eventually("the other's max_hold is over", LATE, async || {
+        eventually("the other's max_hold is over", TIMEOUT, async || {
             free.lease().ensure_held().unwrap();
             start.elapsed() > ms(2200)
         })
@@ -246,16 +248,16 @@ async fn hold_at_least_keeps_the_lock_from_waiters_of_the_same_process_too() {
             println!("on {}, hand-off: {hand_off}", fixture.name());
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
-            let before = ask(job(&locks));
-            until_they_wait(&fixture, 1).await;
-            let keeps = ask(job(&locks).hold_at_least(least));
-            let same = ask(job(&locks));
+            let before = start_waiter(request(&locks));
+            until_processes_wait(&fixture, 1).await;
+            let keeps = start_waiter(request(&locks).hold_at_least(least));
+            let same = start_waiter(request(&locks));
             guard.release().await.unwrap();
             let before = soon("the one before", before).await.unwrap();
             let ended = Instant::now();
             before.release().await.unwrap();
             let keeps = soon("the one that keeps it", keeps).await.unwrap();
-            let other = ask(job(fixture.manager()));
+            let other = start_waiter(request(fixture.manager()));
             keeps.release().await.unwrap();
             let next = futures_util::future::select(same, other);
             let (next, rest) = within(least + SOON, "the next", next).await.factor_first();
@@ -276,9 +278,9 @@ async fn hold_at_least_of_one_call_does_not_count_for_the_next() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let keeps = ask(job(&locks).hold_at_least(ms(200)));
-        until_they_wait(&fixture, 1).await;
-        let mut waiting: Vec<_> = (0..5).map(|_| ask(job(&locks))).collect();
+        let keeps = start_waiter(request(&locks).hold_at_least(ms(200)));
+        until_processes_wait(&fixture, 1).await;
+        let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
         guard.release().await.unwrap();
         soon("the one that keeps it", keeps)
             .await
@@ -286,7 +288,7 @@ async fn hold_at_least_of_one_call_does_not_count_for_the_next() {
             .release()
             .await
             .unwrap();
-        for call in waiting.drain(..) {
+        for call in waiters.drain(..) {
             soon("the next", call).await.unwrap().release().await.unwrap();
         }
         // Not immediately: for a moment, the lock can belong to a queue position of these callers

@@ -1,20 +1,22 @@
 //! First come, first served inside a process.
 
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, each_backend, spawn, within};
+use lock_tests::{Fixture, TIMEOUT, each_backend, spawn, within};
 
-use crate::support::{LATE, Room, ask, ask_all, hold, job, manager, served, soon, until_they_wait};
+use crate::support::{
+    CriticalSection, hold, manager, request, served, soon, start_waiter, start_waiters, until_processes_wait,
+};
 
 const WAITERS: usize = 20;
 
 async fn kept(fixture: &Fixture, locks: &LockManager, holder: &LockManager) {
     let guard = hold(holder).await;
-    let waiting = (0..WAITERS).map(|_| ask(job(locks))).collect();
-    until_they_wait(fixture, 1).await;
-    let room = Room::default();
-    let served = spawn(async move { served(waiting, &room).await });
+    let waiters = (0..WAITERS).map(|_| start_waiter(request(locks))).collect();
+    until_processes_wait(fixture, 1).await;
+    let section = CriticalSection::default();
+    let served = spawn(async move { served(waiters, &section).await });
     guard.release().await.unwrap();
-    let order = within(LATE, "all are served", served).await.unwrap();
+    let order = within(TIMEOUT, "all are served", served).await.unwrap();
     assert_eq!(order, (0..WAITERS).collect::<Vec<_>>());
 }
 
@@ -47,8 +49,8 @@ async fn a_released_lock_is_reserved_for_a_waiter_that_takes_it_itself() {
     for waits in [one.lock("job").shared(), one.lock_all(["job", "other"])] {
         for _ in 0..20 {
             let guard = hold(two).await;
-            let waiting = spawn(waits.clone().wait(LATE).acquire());
-            until_they_wait(&fixture, 1).await;
+            let waiters = spawn(waits.clone().wait(TIMEOUT).acquire());
+            until_processes_wait(&fixture, 1).await;
             let late = two.clone();
             let comes_later = spawn(async move {
                 loop {
@@ -60,10 +62,10 @@ async fn a_released_lock_is_reserved_for_a_waiter_that_takes_it_itself() {
             // A holder that has not waited deletes the lock first, and looks for waiters then.
             assert!(two.force_release("job").await.unwrap());
             drop(guard);
-            let first = within(LATE, "the waiter", waiting).await.unwrap().unwrap();
+            let first = within(TIMEOUT, "the waiter", waiters).await.unwrap().unwrap();
             let fence = first.fence();
             first.release().await.unwrap();
-            assert!(within(LATE, "the other one", comes_later).await.unwrap() > fence);
+            assert!(within(TIMEOUT, "the other one", comes_later).await.unwrap() > fence);
         }
     }
 }
@@ -85,11 +87,11 @@ async fn callers_that_come_while_one_waits_keep_their_order() {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
-            let waiting = ask_all(&fixture, (0..WAITERS).map(|_| job(&locks))).await;
-            let room = Room::default();
-            let served = spawn(async move { served(waiting.into(), &room).await });
+            let waiters = start_waiters(&fixture, (0..WAITERS).map(|_| request(&locks))).await;
+            let section = CriticalSection::default();
+            let served = spawn(async move { served(waiters.into(), &section).await });
             guard.release().await.unwrap();
-            let order = within(LATE, "all are served", served).await.unwrap();
+            let order = within(TIMEOUT, "all are served", served).await.unwrap();
             assert_eq!(order, (0..WAITERS).collect::<Vec<_>>());
         }
     })
@@ -102,12 +104,12 @@ async fn a_caller_that_releases_and_acquires_again_comes_after_the_waiters() {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(&locks).await;
-            let mut waiting: Vec<_> = (0..WAITERS).map(|_| ask(job(&locks))).collect();
-            until_they_wait(&fixture, 1).await;
+            let mut waiters: Vec<_> = (0..WAITERS).map(|_| start_waiter(request(&locks))).collect();
+            until_processes_wait(&fixture, 1).await;
             guard.release().await.unwrap();
             // Nobody who waits was polled since, so none can have gone already.
-            waiting.push(ask(job(&locks)));
-            let order = served(waiting, &Room::default()).await;
+            waiters.push(start_waiter(request(&locks)));
+            let order = served(waiters, &CriticalSection::default()).await;
             assert_eq!(order, (0..=WAITERS).collect::<Vec<_>>());
         }
     })
@@ -120,14 +122,14 @@ async fn a_call_that_does_not_wait_gets_no_lock_while_others_wait() {
     for hand_off in [true, false] {
         let locks = manager(&fixture, hand_off).await;
         let guard = hold(&locks).await;
-        let waiting = ask(job(&locks));
-        until_they_wait(&fixture, 1).await;
+        let waiters = start_waiter(request(&locks));
+        until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
         for other in [&locks, fixture.another_manager()] {
             let now = soon("an answer", other.lock("job").try_acquire()).await.unwrap();
             assert!(now.is_none(), "it was given {now:?} before one who waited");
         }
-        let guard = soon("the waiter is served", waiting).await.unwrap();
+        let guard = soon("the waiter is served", waiters).await.unwrap();
         guard.release().await.unwrap();
     }
 }
@@ -138,12 +140,12 @@ async fn the_order_is_kept_when_some_in_the_middle_give_up() {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
-            let mut waiting: Vec<_> = (0..WAITERS).map(|who| (who, ask(job(&locks)))).collect();
-            until_they_wait(&fixture, 1).await;
-            waiting.retain(|(who, _)| who % 3 != 0);
-            let (left, waiting): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+            let mut waiters: Vec<_> = (0..WAITERS).map(|id| (id, start_waiter(request(&locks)))).collect();
+            until_processes_wait(&fixture, 1).await;
+            waiters.retain(|(id, _)| id % 3 != 0);
+            let (left, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().unzip();
             guard.release().await.unwrap();
-            let order = served(waiting, &Room::default()).await;
+            let order = served(waiters, &CriticalSection::default()).await;
             let order: Vec<_> = order.into_iter().map(|index| left[index]).collect();
             assert_eq!(order, left);
         }

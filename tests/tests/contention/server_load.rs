@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_runtime::LockManager;
 use lock_tests::RedisServer;
 
-use crate::support::{LONG, ask, hold, job, until_queued};
+use crate::support::{LONG, hold, start_waiter, until_queued};
 
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -28,16 +28,16 @@ async fn cost(server: &RedisServer, locks: &LockManager, waiters: usize, seldom:
     scripts(server);
     let request = || {
         if seldom {
-            job(locks)
+            request(locks)
         } else {
             locks.lock("job").ttl(LONG).wait(LONG)
         }
     };
-    let waiting: Vec<_> = (0..waiters).map(|_| ask(request())).collect();
+    let waiters: Vec<_> = (0..waiters).map(|_| start_waiter(request())).collect();
     until_queued(server, 1).await;
     tokio::time::sleep(WINDOW).await;
     let scripts = scripts(server);
-    drop(waiting);
+    drop(waiters);
     until_queued(server, 0).await;
     scripts
 }

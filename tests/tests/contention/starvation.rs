@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_tests::{
-    Fixture, Proxy, RedisServer, Replication, Topology, each_backend, eventually, poll_until, until_waited_for, within,
+    Fixture, Proxy, RedisServer, Replication, TIMEOUT, Topology, each_backend, eventually, poll_until,
+    until_waited_for, within,
 };
 use tokio::time::sleep;
 
-use crate::support::{LATE, LONG, ask, hold, job, ms};
+use crate::support::{LONG, hold, ms, request, start_waiter};
 
 /// Runs `call` in a loop, and counts its ends.
-async fn for_ever<F: Future>(ends: &AtomicUsize, call: impl Fn() -> F) {
+async fn run_forever<F: Future>(ends: &AtomicUsize, call: impl Fn() -> F) {
     loop {
         call().await;
         ends.fetch_add(1, Ordering::SeqCst);
@@ -30,7 +31,7 @@ async fn use_key(locks: &LockManager, key: &str) {
 }
 
 async fn until_busy(ends: &AtomicUsize) {
-    eventually("the keys are busy", LATE, async || ends.load(Ordering::SeqCst) > 20).await;
+    eventually("the keys are busy", TIMEOUT, async || ends.load(Ordering::SeqCst) > 20).await;
 }
 
 async fn four_busy_keys(fixture: Fixture) {
@@ -38,12 +39,12 @@ async fn four_busy_keys(fixture: Fixture) {
     let (managers, ends) = ([fixture.manager(), fixture.another_manager()], &AtomicUsize::new(0));
     let callers = KEYS
         .into_iter()
-        .flat_map(|key| managers.map(|locks| for_ever(ends, move || use_key(locks, key))));
+        .flat_map(|key| managers.map(|locks| run_forever(ends, move || use_key(locks, key))));
     poll_until(join_all(callers), async {
         until_busy(ends).await;
         for _ in 0..2 {
             let all = managers[0].lock_all(KEYS).wait(LONG).run(async {});
-            within(LATE, "all four keys", all).await.unwrap();
+            within(TIMEOUT, "all four keys", all).await.unwrap();
         }
     })
     .await;
@@ -60,18 +61,18 @@ async fn a_reserved_key_does_not_deadlock_the_holder_of_another_one() {
     async fn nested(locks: &LockManager) {
         let body = async {
             sleep(ms(30)).await;
-            within(LATE, "the nested call", use_key(locks, "a")).await;
+            within(TIMEOUT, "the nested call", use_key(locks, "a")).await;
         };
         locks.lock("b").wait(LONG).run(body).await.unwrap();
     }
     each_backend(async |fixture| {
         let (managers, ends) = ([fixture.manager(), fixture.another_manager()], &AtomicUsize::new(0));
-        let nesting = join_all(managers.map(|locks| for_ever(ends, move || nested(locks))));
-        let others = join_all(managers.map(|locks| for_ever(ends, move || use_key(locks, "a"))));
+        let nesting = join_all(managers.map(|locks| run_forever(ends, move || nested(locks))));
+        let others = join_all(managers.map(|locks| run_forever(ends, move || use_key(locks, "a"))));
         poll_until(async { tokio::join!(nesting, others) }, async {
             until_busy(ends).await;
             let both = managers[0].lock_all(["a", "b"]).wait(LONG).run(async {});
-            within(LATE, "both keys", both).await.unwrap();
+            within(TIMEOUT, "both keys", both).await.unwrap();
         })
         .await;
     })
@@ -83,22 +84,22 @@ async fn no_later_reader_passes_a_writer_with_min_replicas() {
     let replication = Replication::start(1);
     let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
     let locks = builder.connect().await.unwrap();
-    let reader = job(&locks).shared().acquire().await.unwrap();
-    let writer = ask(job(&locks));
+    let reader = request(&locks).shared().acquire().await.unwrap();
+    let writer = start_waiter(request(&locks));
     until_waited_for(&locks, "job").await;
     assert!(locks.lock("job").shared().try_acquire().await.unwrap().is_none());
     drop(reader);
-    drop(within(LATE, "the writer", writer).await.unwrap());
+    drop(within(TIMEOUT, "the writer", writer).await.unwrap());
 }
 
 #[tokio::test]
 async fn in_a_cluster_a_waiter_does_not_keep_a_key_that_only_shares_a_slot_with_its_busy_one() {
-    let fixture = Fixture::remote(lock_tests::Topology::Cluster, ms(1)).await;
+    let fixture = Fixture::remote(Topology::Cluster, ms(1)).await;
     let (locks, other) = (fixture.manager(), fixture.another_manager());
     let _holder = other.lock("{slot}a").ttl(LONG).acquire().await.unwrap();
-    let _all = ask(locks.lock_all(["{slot}a", "{slot}b", "other"]).wait(LONG));
+    let _all = start_waiter(locks.lock_all(["{slot}a", "{slot}b", "other"]).wait(LONG));
     until_waited_for(other, "{slot}a").await;
-    within(LATE, "the free key", use_key(other, "{slot}b")).await;
+    within(TIMEOUT, "the free key", use_key(other, "{slot}b")).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,10 +108,10 @@ async fn with_a_paused_clock_calls_that_begin_together_have_one_order_on_all_key
     let (one, two) = (fixture.manager(), fixture.another_manager());
     let holder = one.lock("a").acquire().await.unwrap();
     // `first` is refused by `b` only after `second` has joined that queue.
-    let first = ask(one.lock_all(["a", "b"]).wait(LONG));
+    let first = start_waiter(one.lock_all(["a", "b"]).wait(LONG));
     tokio::task::yield_now().await;
     let other_holder = two.lock("b").acquire().await.unwrap();
-    let second = ask(two.lock_all(["a", "b"]).wait(LONG));
+    let second = start_waiter(two.lock_all(["a", "b"]).wait(LONG));
     sleep(ms(100)).await;
     drop((holder, other_holder));
     let began = tokio::time::Instant::now();
@@ -126,14 +127,14 @@ async fn a_call_that_follows_a_release_does_not_keep_that_key_from_the_holder_of
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let b = other.lock("b").ttl(LONG).acquire().await.unwrap();
         let holder = other.lock("a").ttl(LONG).acquire().await.unwrap();
-        let first = ask(locks.lock("a").wait(LONG));
-        let both = ask(locks.lock_all(["a", "b"]).wait(LONG));
+        let first = start_waiter(locks.lock("a").wait(LONG));
+        let both = start_waiter(locks.lock_all(["a", "b"]).wait(LONG));
         drop(holder);
         drop(first.await.unwrap());
         until_waited_for(other, "b").await;
-        within(LATE, "the holder of b", use_key(other, "a")).await;
+        within(TIMEOUT, "the holder of b", use_key(other, "a")).await;
         drop(b);
-        drop(within(LATE, "both keys", both).await.unwrap());
+        drop(within(TIMEOUT, "both keys", both).await.unwrap());
     })
     .await;
 }
@@ -144,13 +145,13 @@ async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
         let (writers, readers) = (fixture.manager(), fixture.another_manager());
         let until_calls_wait = async |calls| {
             let wait = async || writers.inspect("job").await.unwrap().unwrap().waiters() == calls;
-            eventually("the server knows the waiters", LATE, wait).await;
+            eventually("the server knows the waiters", TIMEOUT, wait).await;
         };
-        let reader = || ask(job(readers).shared().backoff(ms(20), ms(50)));
+        let reader = || start_waiter(request(readers).shared().backoff(ms(20), ms(50)));
         let holder = hold(writers).await;
         let early = reader();
         until_calls_wait(1).await;
-        let writer = ask(job(writers));
+        let writer = start_waiter(request(writers));
         until_calls_wait(2).await;
         // The order of the server counts whole milliseconds, and the time that a request takes.
         sleep(ms(300)).await;
@@ -159,8 +160,8 @@ async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
         drop(early);
         until_calls_wait(2).await;
         drop(holder);
-        drop(within(LATE, "the writer", writer).await.unwrap());
-        drop(within(LATE, "the late reader", late).await.unwrap());
+        drop(within(TIMEOUT, "the writer", writer).await.unwrap());
+        drop(within(TIMEOUT, "the late reader", late).await.unwrap());
     })
     .await;
 }
@@ -173,7 +174,7 @@ async fn no_call_gets_between_a_release_and_its_waiter() {
     let near = LockManager::connect(&server.url()).await.unwrap();
     for _ in 0..5 {
         let holder = far.lock("job").ttl(LONG).acquire().await.unwrap();
-        let waiter = ask(job(&near).backoff(ms(100), ms(200)));
+        let waiter = start_waiter(request(&near).backoff(ms(100), ms(200)));
         until_waited_for(&near, "job").await;
         let impatient = async {
             loop {
@@ -186,7 +187,7 @@ async fn no_call_gets_between_a_release_and_its_waiter() {
         let mut next = None;
         poll_until(impatient, async {
             holder.release().await.unwrap();
-            next = Some(within(LATE, "the waiter", waiter).await.unwrap());
+            next = Some(within(TIMEOUT, "the waiter", waiter).await.unwrap());
         })
         .await;
         next.unwrap().release().await.unwrap();
@@ -208,7 +209,7 @@ async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
         let callers = managers
             .iter()
             .flatten()
-            .map(|locks| for_ever(ends, move || use_key(locks, "job")));
+            .map(|locks| run_forever(ends, move || use_key(locks, "job")));
         poll_until(join_all(callers), async {
             until_busy(ends).await;
             assert_eq!(server.cli(&["KEYS", "*"]).contains(":gap:"), turns.is_none());
@@ -218,7 +219,7 @@ async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
                     sleep(ms(90)).await;
                 }
             };
-            within(LATE, "the turn of the other client", poll).await;
+            within(TIMEOUT, "the turn of the other client", poll).await;
         })
         .await;
     }
@@ -230,7 +231,7 @@ async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
     let connect = || LockManager::builder().url(server.url()).namespace("").connect();
     let (locks, others) = (connect().await.unwrap(), connect().await.unwrap());
     let holder = hold(&locks).await;
-    let _waiter = ask(job(&others));
+    let _waiter = start_waiter(request(&others));
     until_waited_for(&locks, "job").await;
     // A gap that outlasts the test.
     let queue = server.cli(&["KEYS", "*waiters*"]);
@@ -246,13 +247,13 @@ async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
     let far = LockManager::connect(&proxy.url()).await.unwrap();
     let near = LockManager::connect(&server.url()).await.unwrap();
     let ends = &AtomicUsize::new(0);
-    let impatient = for_ever(ends, async || {
+    let impatient = run_forever(ends, async || {
         drop(near.lock("job").hold_at_least(ms(200)).try_acquire().await.unwrap());
     });
     poll_until(impatient, async {
         until_busy(ends).await;
-        for request in [job(&far), job(&far).shared()] {
-            within(LATE, "the waiter", request.run(async {})).await.unwrap();
+        for request in [request(&far), request(&far).shared()] {
+            within(TIMEOUT, "the waiter", request.run(async {})).await.unwrap();
         }
     })
     .await;
@@ -264,11 +265,11 @@ async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
 async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() {
     let fixture = Fixture::redis().await;
     let (readers, proxy) = (fixture.manager(), Proxy::to(fixture.server().unwrap()));
-    let _reader = job(readers).shared().acquire().await.unwrap();
+    let _reader = request(readers).shared().acquire().await.unwrap();
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
     // The line ends match the lock's name, and no channel that contains it.
     proxy.freeze_after_the(2, "\r\nlock:job\r\n");
-    poll_until(job(&writers).acquire(), until_waited_for(readers, "job")).await;
+    poll_until(request(&writers).acquire(), until_waited_for(readers, "job")).await;
     assert!(readers.lock("job").shared().try_acquire().await.unwrap().is_none());
 }
 
@@ -277,14 +278,14 @@ async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() 
 async fn a_conflict_behind_a_waiting_writer_names_no_reader_that_has_left() {
     let fixture = Fixture::redis().await;
     let gone = fixture.builder().owner("gone").connect().await.unwrap();
-    let first = job(&gone).shared().acquire().await.unwrap();
-    let _second = job(fixture.manager()).shared().acquire().await.unwrap();
+    let first = request(&gone).shared().acquire().await.unwrap();
+    let _second = request(fixture.manager()).shared().acquire().await.unwrap();
     first.release().await.unwrap();
     let proxy = Proxy::to(fixture.server().unwrap());
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
     proxy.set_rtt(ms(80));
-    let _patient = crate::support::ask(job(&writers));
+    let _patient = start_waiter(request(&writers));
     // It times out between the first and the second reply to the other writer.
-    let error = job(&writers).wait(ms(120)).acquire().await.unwrap_err();
+    let error = request(&writers).wait(ms(120)).acquire().await.unwrap_err();
     assert!(!error.to_string().contains("gone"), "{error}");
 }

@@ -10,17 +10,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, eventually, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
-/// "Immediately", with room for a loaded machine.
-pub(crate) const SOON: Duration = Duration::from_secs(2);
-/// For what only has to happen some time.
-pub(crate) const LATE: Duration = Duration::from_secs(30);
 /// A ttl that no test lives to see.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 /// What the line costs at most when a claim in it is dead.
-pub(crate) const DEAD_CLAIM: Duration = Duration::from_secs(2);
+pub(crate) const DEAD_WAITER_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -38,25 +34,25 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// The lock that all want, with a long ttl and a long wait, and re-checks so far apart that only a
 /// wake-up can be the reason of being on time.
-pub(crate) fn job(locks: &LockManager) -> LockRequest {
+pub(crate) fn request(locks: &LockManager) -> LockRequest {
     let request = locks.lock("job").ttl(LONG).wait(LONG);
     request.backoff(Duration::from_secs(50), Duration::from_secs(55))
 }
 
-/// As [`job`], with the re-checks that are the default: half a second apart at most.
-pub(crate) fn usual(locks: &LockManager) -> LockRequest {
+/// As [`request`], with the re-checks that are the default: half a second apart at most.
+pub(crate) fn polling_request(locks: &LockManager) -> LockRequest {
     locks.lock("job").ttl(LONG).wait(LONG)
 }
 
 /// Takes it, which is free.
 pub(crate) async fn hold(locks: &LockManager) -> LockGuard {
-    soon("a free lock is taken", job(locks).acquire()).await.unwrap()
+    soon("a free lock is taken", request(locks).acquire()).await.unwrap()
 }
 
 /// A call in a task of its own, which is gone when this is dropped.
-pub(crate) struct Waiting(JoinHandle<Result<LockGuard, LockError>>);
+pub(crate) struct Waiter(JoinHandle<Result<LockGuard, LockError>>);
 
-impl Future for Waiting {
+impl Future for Waiter {
     type Output = Result<LockGuard, LockError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -64,7 +60,7 @@ impl Future for Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Waiter {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -72,22 +68,24 @@ impl Drop for Waiting {
 
 /// A call that has asked, and was not answered yet. Those who are made one after the other have
 /// asked in that order.
-pub(crate) fn ask(request: LockRequest) -> Waiting {
+pub(crate) fn start_waiter(request: LockRequest) -> Waiter {
     let mut call = request.acquire().boxed();
     assert!(call.as_mut().now_or_never().is_none(), "the lock is held");
-    Waiting(spawn(call))
+    Waiter(spawn(call))
 }
 
 /// Waits until so many processes are in the queue for the job.
 pub(crate) async fn until_queued(server: &RedisServer, processes: usize) {
-    eventually(&format!("{processes} processes are in the queue"), LATE, async || {
-        server.queue_length("job") == processes
-    })
+    eventually(
+        &format!("{processes} processes are in the queue"),
+        TIMEOUT,
+        async || server.queue_length("job") == processes,
+    )
     .await;
 }
 
 /// Waits until calls wait: on Redis, until so many processes are in the queue for them.
-pub(crate) async fn until_they_wait(fixture: &Fixture, processes: usize) {
+pub(crate) async fn until_processes_wait(fixture: &Fixture, processes: usize) {
     if let Some(server) = fixture.server() {
         until_queued(server, processes).await;
     }
@@ -95,15 +93,18 @@ pub(crate) async fn until_they_wait(fixture: &Fixture, processes: usize) {
 
 /// Calls of one process that came one after the other. The first is in the queue when the second
 /// comes: a process opens its connections with its first call, and that may be overtaken.
-pub(crate) async fn ask_all(fixture: &Fixture, requests: impl IntoIterator<Item = LockRequest>) -> VecDeque<Waiting> {
-    let mut waiting = VecDeque::new();
+pub(crate) async fn start_waiters(
+    fixture: &Fixture,
+    requests: impl IntoIterator<Item = LockRequest>,
+) -> VecDeque<Waiter> {
+    let mut waiters = VecDeque::new();
     for request in requests {
-        waiting.push_back(ask(request));
-        if waiting.len() == 1 {
-            until_they_wait(fixture, 1).await;
+        waiters.push_back(start_waiter(request));
+        if waiters.len() == 1 {
+            until_processes_wait(fixture, 1).await;
         }
     }
-    waiting
+    waiters
 }
 
 /// A manager on the same locks that hands leases on, or does not.
@@ -123,7 +124,7 @@ pub(crate) async fn helper_keys(server: &RedisServer, locks: &LockManager) -> Ve
 pub(crate) async fn until_only(server: &RedisServer, helpers: &[String]) {
     let mut keys = Vec::new();
     let start = Instant::now();
-    while start.elapsed() < SOON + DEAD_CLAIM {
+    while start.elapsed() < SOON + DEAD_WAITER_DELAY {
         keys = server.keys();
         if keys == helpers {
             return;
@@ -135,37 +136,37 @@ pub(crate) async fn until_only(server: &RedisServer, helpers: &[String]) {
 
 /// A room that only one may be in; writes down who came, and with which fencing token.
 #[derive(Clone, Default)]
-pub(crate) struct Room(Arc<Inside>);
+pub(crate) struct CriticalSection(Arc<Inside>);
 
 #[derive(Default)]
 struct Inside {
     somebody: AtomicBool,
     first_fence: AtomicU64,
     last_fence: AtomicU64,
-    visits: Mutex<Vec<usize>>,
+    entries: Mutex<Vec<usize>>,
 }
 
 /// Somebody in the room; leaves when dropped.
-pub(crate) struct Visit(Room);
+pub(crate) struct Entry(CriticalSection);
 
-impl Room {
-    pub(crate) fn enter(&self, who: usize, lease: &Lease) -> Visit {
-        assert!(lease.is_held(), "{who} was let in with {lease:?}");
-        assert!(!self.0.somebody.swap(true, Ordering::SeqCst), "{who} is not alone");
-        let visit = Visit(self.clone());
+impl CriticalSection {
+    pub(crate) fn enter(&self, id: usize, lease: &Lease) -> Entry {
+        assert!(lease.is_held(), "{id} was let in with {lease:?}");
+        assert!(!self.0.somebody.swap(true, Ordering::SeqCst), "{id} is not alone");
+        let entry = Entry(self.clone());
         let fence = lease.fence().get();
         let last = self.0.last_fence.swap(fence, Ordering::SeqCst);
         assert!(last < fence, "fence {fence} came after {last}");
         if last == 0 {
             self.0.first_fence.store(fence, Ordering::SeqCst);
         }
-        self.0.visits.lock().unwrap().push(who);
-        visit
+        self.0.entries.lock().unwrap().push(id);
+        entry
     }
 
     /// Who came, in order.
-    pub(crate) fn visits(&self) -> Vec<usize> {
-        self.0.visits.lock().unwrap().clone()
+    pub(crate) fn entries(&self) -> Vec<usize> {
+        self.0.entries.lock().unwrap().clone()
     }
 
     /// The first fencing token with which somebody came.
@@ -181,12 +182,12 @@ impl Room {
     /// How often each of so many came.
     pub(crate) fn counts(&self, visitors: usize) -> Vec<usize> {
         let mut counts = vec![0; visitors];
-        self.visits().iter().for_each(|who| counts[*who] += 1);
+        self.entries().iter().for_each(|id| counts[*id] += 1);
         counts
     }
 }
 
-impl Drop for Visit {
+impl Drop for Entry {
     fn drop(&mut self) {
         self.0.0.somebody.store(false, Ordering::SeqCst);
     }
@@ -194,33 +195,33 @@ impl Drop for Visit {
 
 /// Lets the waiters continue, each into the room when it has the lock, and out immediately; gives
 /// the order in which they came.
-pub(crate) async fn served(waiting: Vec<Waiting>, room: &Room) -> Vec<usize> {
-    let before = room.visits().len();
-    let calls: Vec<_> = waiting
+pub(crate) async fn served(waiters: Vec<Waiter>, section: &CriticalSection) -> Vec<usize> {
+    let before = section.entries().len();
+    let calls: Vec<_> = waiters
         .into_iter()
         .enumerate()
-        .map(|(who, call)| {
-            let room = room.clone();
+        .map(|(id, call)| {
+            let section = section.clone();
             spawn(async move {
                 let guard = call.await.unwrap();
-                let visit = room.enter(who, guard.lease());
+                let entry = section.enter(id, guard.lease());
                 tokio::task::yield_now().await;
-                drop(visit);
+                drop(entry);
                 guard.release().await.unwrap();
             })
         })
         .collect();
-    for (who, call) in calls.into_iter().enumerate() {
-        within(LATE, &format!("{who} gets its turn"), call).await.unwrap();
+    for (id, call) in calls.into_iter().enumerate() {
+        within(TIMEOUT, &format!("{id} gets its turn"), call).await.unwrap();
     }
-    room.visits().split_off(before)
+    section.entries().split_off(before)
 }
 
 /// As [`served`], where the order is not what it is about: who was served, sorted.
-pub(crate) async fn all_served(waiting: Vec<Waiting>, room: &Room) -> Vec<usize> {
-    let mut who = served(waiting, room).await;
-    who.sort_unstable();
-    who
+pub(crate) async fn all_served(waiters: Vec<Waiter>, section: &CriticalSection) -> Vec<usize> {
+    let mut id = served(waiters, section).await;
+    id.sort_unstable();
+    id
 }
 
 /// The median of some times.

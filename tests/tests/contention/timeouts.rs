@@ -4,18 +4,18 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockRequest;
-use lock_tests::{Fixture, each_backend, spawn, within};
+use lock_tests::{Fixture, SOON, each_backend, spawn, within};
 
 use crate::support::{
-    LONG, Room, SOON, all_served, ask, helper_keys, hold, job, manager, ms, soon, until_only, until_queued,
-    until_they_wait,
+    CriticalSection, LONG, all_served, helper_keys, hold, manager, ms, request, soon, start_waiter, until_only,
+    until_processes_wait, until_queued,
 };
 
 /// How late a conflict may come.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Waits for a lock that stays taken. The conflict comes on time.
-async fn in_vain(request: LockRequest, wait: Duration) {
+async fn assert_times_out(request: LockRequest, wait: Duration) {
     let begun = Instant::now();
     let error = within(wait + SECOND, "the conflict", request.wait(wait).acquire())
         .await
@@ -33,7 +33,7 @@ async fn each_call_waits_for_its_own_time_and_no_longer() {
             let _guard = hold(fixture.another_manager()).await;
             let calls = (0..30).map(|number| {
                 let wait = ms([1500, 100, 700, 300, 0, 1000][number % 6]);
-                in_vain(job(&locks), wait)
+                assert_times_out(request(&locks), wait)
             });
             futures_util::future::join_all(calls).await;
         }
@@ -51,11 +51,11 @@ async fn a_thousand_that_give_up_at_once_do_so_on_time_and_leave_nothing_behind(
         };
         let guard = hold(fixture.another_manager()).await;
         let wait = Duration::from_secs(2);
-        let calls = (0..1000).map(|_| in_vain(job(&locks), wait));
+        let calls = (0..1000).map(|_| assert_times_out(request(&locks), wait));
         futures_util::future::join_all(calls).await;
         // The process leaves the server's wait queue in the background. Until then, a release would
         // grant it the lock.
-        until_they_wait(&fixture, 0).await;
+        until_processes_wait(&fixture, 0).await;
         guard.release().await.unwrap();
         assert!(soon("a look", locks.inspect("job")).await.unwrap().is_none());
         if let Some(server) = fixture.server() {
@@ -75,9 +75,9 @@ async fn a_thousand_that_are_dropped_at_once_leave_nothing_behind() {
             None => Vec::new(),
         };
         let guard = hold(fixture.another_manager()).await;
-        let waiting: Vec<_> = (0..1000).map(|_| ask(job(&locks))).collect();
-        until_they_wait(&fixture, 1).await;
-        drop(waiting);
+        let waiters: Vec<_> = (0..1000).map(|_| start_waiter(request(&locks))).collect();
+        until_processes_wait(&fixture, 1).await;
+        drop(waiters);
         // The line does not outlive the last who stood in it, although the lock is still held.
         if let Some(server) = fixture.server() {
             until_queued(server, 0).await;
@@ -98,18 +98,18 @@ async fn those_dropped_in_the_moment_when_they_are_served_leave_the_lock_free() 
             let locks = manager(&fixture, hand_off).await;
             for round in 0..60_u64 {
                 let guard = hold([fixture.another_manager(), &locks][usize::from(round % 3 == 0)]).await;
-                let waiting: Vec<_> = (0..3).map(|_| ask(job(&locks))).collect();
+                let waiters: Vec<_> = (0..3).map(|_| start_waiter(request(&locks))).collect();
                 if round % 2 == 0 {
-                    until_they_wait(&fixture, 1).await;
+                    until_processes_wait(&fixture, 1).await;
                 }
                 let release = spawn(guard.release());
                 let begun = Instant::now();
                 while begun.elapsed() < Duration::from_micros(round * 25) {
                     tokio::task::yield_now().await;
                 }
-                drop(waiting);
+                drop(waiters);
                 release.await.unwrap().unwrap();
-                let guard = soon("the lock is free", job(&locks).acquire()).await.unwrap();
+                let guard = soon("the lock is free", request(&locks).acquire()).await.unwrap();
                 guard.release().await.unwrap();
             }
         }
@@ -128,10 +128,10 @@ async fn those_whose_time_ends_in_the_moment_when_they_are_served_either_have_th
         let (mut served, mut refused) = (0, 0);
         for round in 0..30 {
             let guard = hold(fixture.another_manager()).await;
-            let waiting: Vec<_> = (0..4).map(|_| ask(job(&locks).wait(ms(100)))).collect();
+            let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks).wait(ms(100)))).collect();
             tokio::time::sleep(ms(85 + round)).await;
             guard.release().await.unwrap();
-            for call in waiting {
+            for call in waiters {
                 match call.await {
                     Ok(guard) => {
                         guard.lease().ensure_held().unwrap();
@@ -160,10 +160,10 @@ async fn waiters_get_the_lock_after_those_before_them_gave_up() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
-        let impatient = (0..20).map(|_| in_vain(job(&locks), ms(300)));
+        let impatient = (0..20).map(|_| assert_times_out(request(&locks), ms(300)));
         let impatient: Vec<_> = impatient.map(spawn).collect();
         tokio::task::yield_now().await;
-        let patient: Vec<_> = (0..3).map(|_| ask(job(&locks))).collect();
+        let patient: Vec<_> = (0..3).map(|_| start_waiter(request(&locks))).collect();
         for call in impatient {
             call.await.unwrap();
         }
@@ -171,7 +171,7 @@ async fn waiters_get_the_lock_after_those_before_them_gave_up() {
         let served = within(
             SOON,
             "the patient ones are served",
-            all_served(patient, &Room::default()),
+            all_served(patient, &CriticalSection::default()),
         )
         .await;
         assert_eq!(served, [0, 1, 2]);

@@ -2,11 +2,11 @@
 //! in that order.
 
 use lock_runtime::{LockManager, current};
-use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
+use lock_tests::{Fixture, RedisServer, TIMEOUT, each_backend, spawn, within};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
-use crate::support::{LATE, LONG, Room, manager};
+use crate::support::{CriticalSection, LONG, manager};
 
 const TASKS: usize = 64;
 const TURNS: usize = 10;
@@ -25,15 +25,15 @@ async fn end(number: usize, drop_me: &Notify) {
 }
 
 /// Tasks on these managers, each with its turns.
-async fn everybody_gets_turns(managers: &[LockManager]) {
-    let room = Room::default();
+async fn assert_all_tasks_take_turns(managers: &[LockManager]) {
+    let section = CriticalSection::default();
     let tasks: Vec<_> = (0..TASKS)
-        .map(|who| {
-            let (locks, room) = (managers[who % managers.len()].clone(), room.clone());
+        .map(|id| {
+            let (locks, section) = (managers[id % managers.len()].clone(), section.clone());
             spawn(async move {
                 for _ in 0..TURNS {
                     let body = async {
-                        let _visit = room.enter(who, &current().unwrap());
+                        let _entry = section.enter(id, &current().unwrap());
                         yield_now().await;
                     };
                     locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
@@ -42,24 +42,24 @@ async fn everybody_gets_turns(managers: &[LockManager]) {
         })
         .collect();
     for task in tasks {
-        within(LATE, "a task gets its turns", task).await.unwrap();
+        within(TIMEOUT, "a task gets its turns", task).await.unwrap();
     }
-    assert_eq!(room.counts(TASKS), [TURNS; TASKS]);
+    assert_eq!(section.counts(TASKS), [TURNS; TASKS]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_hand_off_each_task_of_a_process_holds_the_lock_alone() {
-    each_backend(async |fixture: Fixture| everybody_gets_turns(&[manager(&fixture, true).await]).await).await;
+    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, true).await]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_hand_off_each_task_of_a_process_holds_the_lock_alone() {
-    each_backend(async |fixture: Fixture| everybody_gets_turns(&[manager(&fixture, false).await]).await).await;
+    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, false).await]).await).await;
 }
 
 #[tokio::test]
 async fn on_one_thread_each_task_of_a_process_holds_the_lock_alone() {
-    each_backend(async |fixture: Fixture| everybody_gets_turns(&[manager(&fixture, true).await]).await).await;
+    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, true).await]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,7 +69,7 @@ async fn managers_with_and_without_hand_off_share_a_lock() {
         for number in 0..4 {
             managers.push(manager(&fixture, number % 2 == 0).await);
         }
-        everybody_gets_turns(&managers).await;
+        assert_all_tasks_take_turns(&managers).await;
     })
     .await;
 }
@@ -84,40 +84,40 @@ fn tasks_on_two_runtimes_hold_the_lock_alone() {
     };
     let server = RedisServer::start();
     let locks = runtime().block_on(LockManager::connect(&server.url())).unwrap();
-    let room = Room::default();
+    let section = CriticalSection::default();
     std::thread::scope(|scope| {
         for half in 0..2 {
-            let (locks, room) = (&locks, &room);
+            let (locks, section) = (&locks, &section);
             scope.spawn(move || {
                 runtime().block_on(async {
                     let calls = (0..32 * TURNS).map(|number| async move {
                         let body = async {
-                            let _visit = room.enter(half * 32 + number % 32, &current().unwrap());
+                            let _entry = section.enter(half * 32 + number % 32, &current().unwrap());
                             yield_now().await;
                         };
                         locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
                     });
-                    within(LATE, "all turns", futures_util::future::join_all(calls)).await;
+                    within(TIMEOUT, "all turns", futures_util::future::join_all(calls)).await;
                 });
             });
         }
     });
-    assert_eq!(room.counts(TASKS), [TURNS; TASKS]);
+    assert_eq!(section.counts(TASKS), [TURNS; TASKS]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn however_the_bodies_end_every_task_holds_the_lock_alone() {
     each_backend(async |fixture: Fixture| {
-        let room = Room::default();
+        let section = CriticalSection::default();
         let locks = manager(&fixture, true).await;
         let tasks: Vec<_> = (0..TASKS)
-            .map(|who| {
-                let (locks, room) = (locks.clone(), room.clone());
+            .map(|id| {
+                let (locks, section) = (locks.clone(), section.clone());
                 spawn(async move {
                     let drop_me = Notify::new();
                     let body = async {
-                        let _visit = room.enter(who, &current().unwrap());
-                        end(who, &drop_me).await;
+                        let _entry = section.enter(id, &current().unwrap());
+                        end(id, &drop_me).await;
                     };
                     tokio::select! {
                         ran = locks.lock("job").ttl(LONG).wait(LONG).run(body) => ran.unwrap(),
@@ -126,11 +126,11 @@ async fn however_the_bodies_end_every_task_holds_the_lock_alone() {
                 })
             })
             .collect();
-        for (who, task) in tasks.into_iter().enumerate() {
-            let ended = within(LATE, "a task ends", task).await;
-            assert_eq!(ended.is_err(), who % 4 == 2, "{ended:?}");
+        for (id, task) in tasks.into_iter().enumerate() {
+            let ended = within(TIMEOUT, "a task ends", task).await;
+            assert_eq!(ended.is_err(), id % 4 == 2, "{ended:?}");
         }
-        assert_eq!(room.counts(TASKS), [1; TASKS]);
+        assert_eq!(section.counts(TASKS), [1; TASKS]);
     })
     .await;
 }

@@ -3,10 +3,12 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager};
-use lock_tests::{Fixture, Proxy, RedisServer, each_backend, spawn, within};
+use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
 
-use crate::neighbour::Neighbour;
-use crate::support::{LATE, LONG, Room, SOON, Waiting, all_served, ask, hold, job, ms, until_queued, usual};
+use crate::neighbour::Contender;
+use crate::support::{
+    CriticalSection, LONG, Waiter, all_served, drift, hold, ms, polling_request, request, start_waiter, until_queued,
+};
 
 /// A wait without a wake-up: half a second, the usual re-check, and room for a loaded machine.
 const RECHECK: Duration = Duration::from_secs(3);
@@ -16,7 +18,7 @@ struct Scene {
     server: RedisServer,
     proxy: Proxy,
     guard: LockGuard,
-    waiting: Vec<Waiting>,
+    waiters: Vec<Waiter>,
 }
 
 async fn scene() -> Scene {
@@ -27,9 +29,9 @@ async fn scene() -> Scene {
         LockManager::connect(&proxy.url()).await.unwrap(),
     );
     let guard = hold(&holder).await;
-    let waiting = (0..5).map(|_| ask(usual(&locks))).collect();
+    let waiters = (0..5).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(&server, 1).await;
-    lock_tests::eventually("they listen", SOON, async || {
+    eventually("they listen", SOON, async || {
         server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]).lines().count() == 1
     })
     .await;
@@ -37,32 +39,32 @@ async fn scene() -> Scene {
         server,
         proxy,
         guard,
-        waiting,
+        waiters,
     }
 }
 
 impl Scene {
     /// Releases the lock, and waits until the proxy has kept back what the server says of it.
-    async fn released_in_silence(self) -> (RedisServer, Proxy, Vec<Waiting>) {
+    async fn released_in_silence(self) -> (RedisServer, Proxy, Vec<Waiter>) {
         let lost = self.proxy.lost_replies();
         // A re-check between the delete and the grant would take the lock, and no message would be
         // sent.
         self.proxy.freeze();
         self.guard.release().await.unwrap();
-        lock_tests::eventually("the word of it is lost", SOON, async || {
+        eventually("the word of it is lost", SOON, async || {
             self.proxy.lost_replies() > lost
         })
         .await;
         self.proxy.swallow_replies(false);
         self.proxy.thaw();
-        (self.server, self.proxy, self.waiting)
+        (self.server, self.proxy, self.waiters)
     }
 
     /// Releases the lock; the waiters get it within the bound of a re-check.
     async fn goes_on(self, what: &str) {
         let released = Instant::now();
         self.guard.release().await.unwrap();
-        let order = within(RECHECK, what, all_served(self.waiting, &Room::default())).await;
+        let order = within(RECHECK, what, all_served(self.waiters, &CriticalSection::default())).await;
         println!("{what}: {:?} after the release", released.elapsed());
         assert_eq!(order, [0, 1, 2, 3, 4]);
     }
@@ -102,10 +104,10 @@ async fn a_release_while_the_network_is_paused_wakes_when_it_goes_on() {
         server: _server,
         proxy,
         guard,
-        waiting,
+        waiters,
     } = scene;
     guard.release().await.unwrap();
-    let served = spawn(async move { all_served(waiting, &Room::default()).await });
+    let served = spawn(async move { all_served(waiters, &CriticalSection::default()).await });
     tokio::time::sleep(ms(300)).await;
     proxy.thaw();
     let order = within(RECHECK, "the network goes on", served).await.unwrap();
@@ -116,9 +118,14 @@ async fn a_release_while_the_network_is_paused_wakes_when_it_goes_on() {
 async fn a_release_while_all_replies_are_swallowed_wakes_within_the_re_check_after_that() {
     let scene = scene().await;
     scene.proxy.swallow_replies(true);
-    let (_server, proxy, waiting) = scene.released_in_silence().await;
+    let (_server, proxy, waiters) = scene.released_in_silence().await;
     proxy.cut();
-    let order = within(RECHECK, "a wake-up was lost", all_served(waiting, &Room::default())).await;
+    let order = within(
+        RECHECK,
+        "a wake-up was lost",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     assert_eq!(order, [0, 1, 2, 3, 4]);
 }
 
@@ -127,8 +134,13 @@ async fn a_grant_whose_message_alone_is_lost_is_found_by_the_re_check() {
     let scene = scene().await;
     let connections = scene.proxy.connections();
     scene.proxy.swallow_what_contains("lock:distributed-lock:granted:");
-    let (_server, proxy, waiting) = scene.released_in_silence().await;
-    let order = within(RECHECK, "the next look", all_served(waiting, &Room::default())).await;
+    let (_server, proxy, waiters) = scene.released_in_silence().await;
+    let order = within(
+        RECHECK,
+        "the next look",
+        all_served(waiters, &CriticalSection::default()),
+    )
+    .await;
     assert_eq!(order, [0, 1, 2, 3, 4]);
     assert_eq!(
         proxy.connections(),
@@ -154,17 +166,17 @@ async fn a_manager_has_one_subscription_for_all_its_keys() {
         LockManager::connect(&server.url()).await.unwrap(),
     );
     let mut guards = Vec::new();
-    let mut waiting = Vec::new();
+    let mut waiters = Vec::new();
     for number in 0..50 {
         let key = format!("job:{number}");
         guards.push(holder.lock(&*key).ttl(LONG).acquire().await.unwrap());
-        waiting.push(ask(locks.lock(&*key).ttl(LONG).wait(LONG)));
+        waiters.push(start_waiter(locks.lock(&*key).ttl(LONG).wait(LONG)));
     }
-    lock_tests::eventually("all wait", SOON * 4, async || server.queue_length("job:49") == 1).await;
+    eventually("all wait", SOON * 4, async || server.queue_length("job:49") == 1).await;
     let subscribers = server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
     assert_eq!(subscribers.lines().count(), 1, "{subscribers}");
     drop(guards);
-    for call in waiting {
+    for call in waiters {
         drop(within(SOON, "a waiter is woken", call).await.unwrap());
     }
 }
@@ -181,12 +193,12 @@ async fn subscriptions_grow_neither_with_the_keys_nor_with_the_waiters() {
         guards.push(held.await.unwrap());
     }
     let request = |number| locks.lock(format!("job:{}", number % KEYS)).ttl(LONG).wait(LONG);
-    let _waiting: Vec<_> = (0..KEYS * 3).map(|number| ask(request(number))).collect();
-    lock_tests::eventually("all wait", LATE, async || {
+    let _waiting: Vec<_> = (0..KEYS * 3).map(|number| start_waiter(request(number))).collect();
+    eventually("all wait", TIMEOUT, async || {
         (0..KEYS).all(|number| server.queue_length(&format!("job:{number}")) == 1)
     })
     .await;
-    lock_tests::eventually("one connection listens on one channel", SOON, async || {
+    eventually("one connection listens on one channel", SOON, async || {
         let subscribers = server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
         subscribers.lines().count() == 1 && subscribers.contains(" sub=1 ")
     })
@@ -199,15 +211,15 @@ async fn the_expiry_of_a_dead_holders_lease_wakes_the_next_soon() {
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let mut late = Vec::new();
     for _ in 0..3 {
-        let mut holder = Neighbour::start(&server.url(), true).await;
-        holder.tell("keep job 1000 seldom");
-        holder.got().await;
-        let waiting = ask(job(&locks));
+        let mut holder = Contender::start(&server.url(), true).await;
+        holder.send("keep job 1000 seldom");
+        holder.until_acquired().await;
+        let waiters = start_waiter(request(&locks));
         until_queued(&server, 1).await;
         holder.kill();
         let left = server.ttl("lock:job").unwrap();
         let free = Instant::now() + left;
-        let guard = within(left + SOON, "the expiry wakes", waiting).await.unwrap();
+        let guard = within(left + SOON, "the expiry wakes", waiters).await.unwrap();
         late.push(Instant::now().saturating_duration_since(free));
         guard.release().await.unwrap();
     }
@@ -221,16 +233,16 @@ async fn the_expiry_of_a_dead_holders_lease_wakes_a_waiter_that_came_before_the_
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let guard = hold(&LockManager::connect(&server.url()).await.unwrap()).await;
-    let mut holder = Neighbour::start(&server.url(), true).await;
-    holder.tell("keep job 1500 seldom");
+    let mut holder = Contender::start(&server.url(), true).await;
+    holder.send("keep job 1500 seldom");
     until_queued(&server, 1).await;
-    let waiting = ask(job(&locks));
+    let waiters = start_waiter(request(&locks));
     until_queued(&server, 2).await;
     guard.release().await.unwrap();
-    holder.got().await;
+    holder.until_acquired().await;
     holder.kill();
     let left = server.ttl("lock:job").unwrap();
-    drop(within(left + SOON, "the expiry wakes", waiting).await.unwrap());
+    drop(within(left + SOON, "the expiry wakes", waiters).await.unwrap());
 }
 
 #[tokio::test]
@@ -246,9 +258,14 @@ async fn a_lease_that_is_never_renewed_wakes_the_next_when_it_expires_and_not_be
             .acquire()
             .await
             .unwrap();
-        let waiting = (0..3).map(|_| ask(job(fixture.manager()))).collect();
-        let order = within(ttl + SOON, "the expiry wakes", all_served(waiting, &Room::default())).await;
-        assert!(before.elapsed() >= ttl - crate::support::drift(ttl));
+        let waiters = (0..3).map(|_| start_waiter(request(fixture.manager()))).collect();
+        let order = within(
+            ttl + SOON,
+            "the expiry wakes",
+            all_served(waiters, &CriticalSection::default()),
+        )
+        .await;
+        assert!(before.elapsed() >= ttl - drift(ttl));
         assert_eq!(order, [0, 1, 2]);
     })
     .await;
@@ -261,9 +278,9 @@ async fn an_expiry_wakes_the_next_although_the_server_looks_for_no_expired_keys(
     let connect = || LockManager::connect(server.url());
     let (holder, locks) = (connect().await.unwrap(), connect().await.unwrap());
     let ttl = ms(1200);
-    let _holder = job(&holder).ttl(ttl).never_renew().acquire().await.unwrap();
-    let waiting = ask(job(&locks));
-    let guard = within(ttl + SOON, "a timer of its own wakes it", waiting)
+    let _holder = request(&holder).ttl(ttl).never_renew().acquire().await.unwrap();
+    let waiters = start_waiter(request(&locks));
+    let guard = within(ttl + SOON, "a timer of its own wakes it", waiters)
         .await
         .unwrap();
     guard.release().await.unwrap();
@@ -278,12 +295,12 @@ async fn a_holder_that_goes_on_renewing_is_not_passed_over() {
     );
     let ttl = Duration::from_secs(1);
     let guard = holder.lock("job").ttl(ttl).acquire().await.unwrap();
-    let mut waiting = ask(job(&locks));
-    let early = tokio::time::timeout(ttl * 3, &mut waiting).await;
+    let mut waiters = start_waiter(request(&locks));
+    let early = tokio::time::timeout(ttl * 3, &mut waiters).await;
     assert!(early.is_err(), "it was let in beside a holder");
     guard.lease().ensure_held().unwrap();
     guard.release().await.unwrap();
-    let guard = within(SOON, "the waiter is woken", waiting).await.unwrap();
+    let guard = within(SOON, "the waiter is woken", waiters).await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -297,8 +314,8 @@ async fn a_release_wakes_a_waiter_in_a_namespace_with_a_space() {
     );
     let guard = hold(&holder).await;
     let rarely = Duration::from_secs(50);
-    let waiting = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
-    lock_tests::eventually("it waits", SOON, async || {
+    let waiters = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
+    eventually("it waits", SOON, async || {
         server
             .keys()
             .iter()
@@ -306,5 +323,5 @@ async fn a_release_wakes_a_waiter_in_a_namespace_with_a_space() {
     })
     .await;
     guard.release().await.unwrap();
-    drop(within(SOON, "it is woken", waiting).await.unwrap().unwrap());
+    drop(within(SOON, "it is woken", waiters).await.unwrap().unwrap());
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use lock_runtime::{LockManager, Tls};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::traces::Traces;
-use lock_tests::{Authority, Proxy, eventually, spawn, within};
+use lock_tests::{Authority, Proxy, TIMEOUT, eventually, spawn, within};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -209,7 +209,7 @@ async fn connect_timeout_replaces_the_time_that_connect_waits_for_a_login() {
     let rejected = LockManager::builder()
         .url(format!("{}?connect_timeout=600", server.url()))
         .credentials(|| async { Ok(("nobody", "")) });
-    let rejected = within(SOON, "a rejected login", rejected.connect()).await;
+    let rejected = within(TIMEOUT, "a rejected login", rejected.connect()).await;
     assert_says(&rejected.unwrap_err(), "URL: user and password");
 }
 
@@ -227,12 +227,12 @@ async fn over_tls_waiters_listen_and_a_stuck_statement_is_cancelled() {
     let waiter = spawn(async move { drop(hold(&waiter, "a").await) });
     // A manager that mistook the server for a pooler would not listen.
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE query = 'LISTEN distributed_lock'";
-    eventually("the manager listens", SOON, async || server.sql(listening) == "1").await;
+    eventually("the manager listens", TIMEOUT, async || server.sql(listening) == "1").await;
     drop(guard);
     waiter.await.unwrap();
     server.set("synchronous_standby_names", "*");
     let log = server.folder().join("log");
-    eventually("a statement is cancelled", 3 * SOON, async || {
+    eventually("a statement is cancelled", 3 * TIMEOUT, async || {
         assert!(locks.lock("b").try_acquire().await.is_err());
         let log = std::fs::read_to_string(&log).unwrap();
         log.contains("canceling wait for synchronous replication due to user request")

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_test_postgres::{PostgresServer, TestDatabase};
-use lock_tests::{Proxy, eventually, spawn};
+use lock_tests::{Proxy, TIMEOUT, eventually, spawn};
 
 use crate::support::*;
 
@@ -17,10 +17,10 @@ async fn many_calls_share_five_connections_and_their_statements() {
     join_all((0..200).map(async |id| drop(hold(&locks, &(id % 190).to_string()).await))).await;
     locks.queue().purge(LONG).await.unwrap();
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
-    eventually("five connections", SOON, async || database.sql(connections) == "5").await;
+    eventually("five connections", TIMEOUT, async || database.sql(connections) == "5").await;
     assert!(proxy.requests_with(r#"[{"#) < 200);
-    locks.shutdown(SOON).await;
-    eventually("no connections", SOON, async || database.sql(connections) == "0").await;
+    locks.shutdown(TIMEOUT).await;
+    eventually("no connections", TIMEOUT, async || database.sql(connections) == "0").await;
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last
         spawn(locks.lock(key).acquire());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    eventually("the second is sent", SOON, async || {
+    eventually("the second is sent", TIMEOUT, async || {
         proxy.requests_with("lock:second") > 0
     })
     .await;
@@ -204,7 +204,7 @@ async fn waiters_and_refused_calls_write_nothing() {
     let next_id = || server.sql("SELECT pg_snapshot_xmax(pg_current_snapshot())");
     let (before, requests) = (next_id(), proxy.requests_with(r#"[{"#));
     assert!(is_taken(&locks, "a").await);
-    eventually("the waiters ask again", SOON, async || {
+    eventually("the waiters ask again", TIMEOUT, async || {
         proxy.requests_with(r#"[{"#) > requests + 8
     })
     .await;
@@ -294,5 +294,5 @@ async fn no_connection_outlives_the_guard_of_a_default_manager() {
     drop(guard);
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
     // Blocks the runtime, because a test's runtime need not run again after the test.
-    lock_tests::eventually_blocking("no connections", SOON, || database.sql(connections) == "0");
+    lock_tests::eventually_blocking("no connections", TIMEOUT, || database.sql(connections) == "0");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::traces::{Traced, Traces};
-use lock_tests::{Fixture, Topology, eventually, poll_until, until_waited_for};
+use lock_tests::{Fixture, TIMEOUT, Topology, eventually, poll_until, until_waited_for};
 use tokio_postgres::Client;
 use tracing::instrument::WithSubscriber;
 
@@ -77,9 +77,9 @@ async fn a_second_call_in_the_transaction_is_warned_within_a_second_and_waits_fo
     let test = async |topology, keys| {
         let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
-        book(locks, &transaction, (&["a"], 1), SOON).await.unwrap();
+        book(locks, &transaction, (&["a"], 1), TIMEOUT).await.unwrap();
 
-        let mut second = pin!(book(locks, &transaction, (keys, 1), SOON).with_subscriber(traces.clone()));
+        let mut second = pin!(book(locks, &transaction, (keys, 1), TIMEOUT).with_subscriber(traces.clone()));
         let warned = eventually("the warning", SECOND, async || !warnings(&traces).is_empty());
         poll_until(&mut second, warned).await;
         transaction.commit().await;
@@ -122,7 +122,7 @@ async fn among_several_holders_the_conflict_names_the_one_whose_lease_has_ended(
         let (healthy, transaction) = (Transaction::begin(&fixture).await, Transaction::begin(&fixture).await);
         let oldest = other.lock("a").permits(2).ttl(LONG).acquire().await.unwrap();
         tie(&healthy.client, oldest.lease()).await.unwrap();
-        book(locks, &transaction, (&["a"], 2), SOON).await.unwrap();
+        book(locks, &transaction, (&["a"], 2), TIMEOUT).await.unwrap();
         let error = book(locks, &transaction, (&["a"], 2), Duration::ZERO)
             .await
             .unwrap_err();
@@ -146,7 +146,7 @@ async fn a_transaction_with_many_ties_in_savepoints_is_found_and_takes_few_advis
     for number in 0..20 {
         transaction.client.batch_execute("SAVEPOINT step").await.unwrap();
         let key = number.to_string();
-        book(locks, &transaction, (&[&key], 1), SOON).await.unwrap();
+        book(locks, &transaction, (&[&key], 1), TIMEOUT).await.unwrap();
         transaction.client.batch_execute("RELEASE step").await.unwrap();
     }
     for key in ["0", "19"] {
@@ -217,7 +217,7 @@ async fn among_transactions_with_many_ties_a_conflict_names_no_innocent_one() {
                 ("", "RELEASE step")
             };
             transaction.client.batch_execute(before).await.unwrap();
-            book(locks, transaction, (&[&key], 1), SOON).await.unwrap();
+            book(locks, transaction, (&[&key], 1), TIMEOUT).await.unwrap();
             transaction.client.batch_execute(after).await.unwrap();
         }
     }
@@ -244,7 +244,7 @@ async fn hold_at_least_does_not_hide_an_open_transaction() {
 
         let second = request().wait(LONG).backoff(LONG / 2, LONG / 2).acquire();
         let mut second = pin!(second.with_subscriber(traces.clone()));
-        let warned = eventually("the warning", SOON, async || !warnings(&traces).is_empty());
+        let warned = eventually("the warning", TIMEOUT, async || !warnings(&traces).is_empty());
         poll_until(&mut second, warned).await;
         assert_eq!(warnings(&traces)[0].fields.get("pid"), transaction.pid);
         let refusal = async || fixture.another_manager().lock("a").wait(Duration::ZERO).acquire().await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use lock_runtime::jobs::{JobOutcome, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
-use lock_tests::{Fixture, Proxy, eventually, spawn, within};
+use lock_tests::{Fixture, Proxy, TIMEOUT, eventually, spawn, within};
 use tokio::sync::Semaphore;
 
-use crate::support::{LONG, SECOND, SOON, assert_says, connect, hold, is_taken, session, sql, until_waiting};
+use crate::support::{LONG, SECOND, assert_says, connect, hold, is_taken, session, sql, until_waiting};
 
 #[distributed_lock(key = "task:<number>", on_conflict = "queue", delay = "10ms", manager = locks)]
 async fn task(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, LockError> {
@@ -24,7 +24,7 @@ async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::jobs::Ticket
 }
 
 async fn until_done(locks: &LockManager, ticket: lock_runtime::jobs::Ticket) {
-    let outcome = within(SOON, "the job", locks.queue().wait(ticket)).await;
+    let outcome = within(TIMEOUT, "the job", locks.queue().wait(ticket)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
 }
 
@@ -70,7 +70,7 @@ async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key(
         assert_eq!(release.is_err(), statements.contains("holder"), "{release:?}");
         assert_says(&forced.unwrap_err(), "an open transaction");
         operator.batch_execute("ROLLBACK").await.unwrap();
-        drop(within(SOON, "the waiter", waiter).await.unwrap().unwrap());
+        drop(within(TIMEOUT, "the waiter", waiter).await.unwrap().unwrap());
     }
 }
 
@@ -138,9 +138,12 @@ async fn the_lease_of_a_running_job_outlasts_a_lock_on_its_row() {
         .state(Arc::clone(&gate));
     let _worker = spawn(worker.run_until(std::future::pending::<()>()));
     let job = |column| sql(&fixture, &format!("SELECT {column} FROM distributed_lock.job"));
-    eventually("the start", SOON, async || job("is_started") == "t").await;
+    eventually("the start", TIMEOUT, async || job("is_started") == "t").await;
     let operator = session(fixture.url(), "BEGIN; SELECT FROM distributed_lock.job FOR UPDATE").await;
-    eventually("the row is out of date", SOON, async || job("state_at < now()") == "t").await;
+    eventually("the row is out of date", TIMEOUT, async || {
+        job("state_at < now()") == "t"
+    })
+    .await;
     // This is what the next poll of any worker does.
     let poll = "ROLLBACK; SET search_path = distributed_lock; SELECT expire_jobs('{}', 'lock:', now())";
     operator.batch_execute(poll).await.unwrap();
@@ -166,7 +169,7 @@ async fn an_idle_worker_leaves_a_former_primary_that_stays_up() {
     address.lead_to_port(new.port());
     old.sql("ALTER SYSTEM SET default_transaction_read_only = on");
     old.sql("SELECT pg_reload_conf()");
-    eventually("the reload", SOON, async || {
+    eventually("the reload", TIMEOUT, async || {
         old.sql("SHOW transaction_read_only") == "on"
     })
     .await;
@@ -194,7 +197,7 @@ async fn one_sweep_deletes_all_old_horizons() {
             "SELECT count(*) FROM distributed_lock.horizon WHERE number <= 5000",
         ) == "0"
     };
-    eventually("the sweep", SOON, async || is_swept()).await;
+    eventually("the sweep", TIMEOUT, async || is_swept()).await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::{LockError, LockManager, LostReason};
 use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
-use lock_tests::{Proxy, eventually, until_renewed, within};
+use lock_tests::{Proxy, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::*;
 
@@ -69,7 +69,7 @@ async fn a_full_disk_is_unavailable_and_says_so() {
         std::fs::rename(&file, &saved).unwrap();
         std::os::unix::fs::symlink("/dev/full", &file).unwrap();
         server.restart();
-        eventually("the error", SOON, async || {
+        eventually("the error", TIMEOUT, async || {
             unavailable(&locks)
                 .await
                 .to_string()
@@ -101,7 +101,7 @@ async fn fences_grow_across_a_failover_to_a_late_replica() {
         tie(&session(&replica.url(), "BEGIN").await, old.lease())
             .await
             .unwrap_err();
-        within(SOON, "the loss", old.lease().lost()).await;
+        within(TIMEOUT, "the loss", old.lease().lost()).await;
     })
     .await;
 }
@@ -128,7 +128,7 @@ async fn without_its_synchronous_standby_a_server_grants_nothing_and_collects_no
         server.set("synchronous_standby_names", "*");
         tokio::join!(unavailable(&locks), unavailable(&impatient));
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        eventually("no process waits", SOON, async || server.sql(waiting) == "0").await;
+        eventually("no process waits", TIMEOUT, async || server.sql(waiting) == "0").await;
         let _standby = server.standby();
         drop(hold(&locks, "b").await);
     }).await;
@@ -165,7 +165,7 @@ async fn a_lost_reply_fails_no_call_and_leaves_no_lock() {
         proxy.lose_reply_to(locks.inspect("a").await.unwrap().unwrap().token());
         drop(guard);
         drop(hold(fixture.manager(), "a").await);
-        eventually("both replies are lost", SOON, async || proxy.lost_replies() == 2).await;
+        eventually("both replies are lost", TIMEOUT, async || proxy.lost_replies() == 2).await;
     })
     .await;
 }

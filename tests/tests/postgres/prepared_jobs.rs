@@ -2,10 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::jobs::PreparedJob;
-use lock_runtime::jobs::{Cancellation, JobOutcome, Ticket};
+use lock_runtime::jobs::{Cancellation, JobOutcome, PreparedJob, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, within};
+use lock_tests::{Fixture, TIMEOUT, within};
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
@@ -76,7 +75,7 @@ async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
         assert_eq!(locks.queue().cancel(tickets[1]).await.unwrap(), Cancellation::Cancelled);
         drop(guard);
         let worker = locks.worker().state(locks.clone()).state(sent.clone());
-        within(SOON, "the calls", worker.run_until(locks.queue().wait(tickets[2])))
+        within(TIMEOUT, "the calls", worker.run_until(locks.queue().wait(tickets[2])))
             .await
             .unwrap();
         assert_eq!(*sent.lock().unwrap(), ["1", "2", "3"]);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockGuard, LockManager};
 use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::{Fixture, eventually, spawn};
+use lock_tests::{Fixture, TIMEOUT, eventually, spawn};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls};
 
-/// The longest that something may take, on a machine with other work.
-pub(crate) const SOON: Duration = Duration::from_secs(20);
+/// The name that `schema.rs` uses for [`TIMEOUT`].
+pub(crate) const SOON: Duration = TIMEOUT;
 /// A time that no test lives to see.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(crate) async fn connect(url: &str) -> LockManager {
 }
 
 pub(crate) async fn hold(locks: &LockManager, key: &str) -> LockGuard {
-    locks.lock(key).ttl(LONG).wait(SOON).acquire().await.unwrap()
+    locks.lock(key).ttl(LONG).wait(TIMEOUT).acquire().await.unwrap()
 }
 
 pub(crate) async fn is_taken(locks: &LockManager, key: &str) -> bool {
@@ -46,7 +46,7 @@ pub(crate) async fn is_taken(locks: &LockManager, key: &str) -> bool {
 }
 
 pub(crate) async fn until_waiting(locks: &LockManager, key: &str, count: u64) {
-    eventually("the calls wait", SOON, async || {
+    eventually("the calls wait", TIMEOUT, async || {
         locks.inspect(key).await.unwrap().unwrap().waiters() == count
     })
     .await;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
 use lock_tests::process::{Piped, command};
-use lock_tests::{Fixture, spawn, within};
+use lock_tests::{Fixture, TIMEOUT, spawn, within};
 
 use crate::support::*;
 
@@ -112,7 +112,7 @@ async fn behind_a_pooler_a_waiter_polls_unless_it_has_a_direct_address() {
 #[tokio::test]
 async fn a_killed_waiter_with_fewer_permits_does_not_block_a_caller_with_more() {
     each_way(async |fixture| {
-        let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(SOON).acquire().await.unwrap();
+        let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(TIMEOUT).acquire().await.unwrap();
         let _holders = [acquire(2).await, acquire(2).await];
         sql(&fixture, "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1, 'yesterday', NULL, 0, '1500 ms')");
         acquire(3).await.release().await.unwrap();

@@ -8,17 +8,14 @@ use lock_runtime::LockManager;
 use lock_tests::history::{
     Event, History, Judgement, Model, What, cores_do_not_overlap, in_the_order_of_fences, search,
 };
-use lock_tests::platform;
 use lock_tests::process::{self, Piped};
 use lock_tests::resource::{Counter, Resource};
-use lock_tests::{RedisServer, Stopwatch, eventually_blocking};
+use lock_tests::{RedisServer, Stopwatch, TIMEOUT, eventually_blocking, platform};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 16;
 /// Short, so that the loss of a process costs the others little time.
 const TTL: Duration = Duration::from_secs(1);
-/// For what only has to happen some time.
-const LATE: Duration = Duration::from_secs(30);
 /// The lock and the counter that half of all tasks want.
 const HOT: &str = "one";
 
@@ -54,7 +51,7 @@ impl Child {
     fn pause(&self) {
         self.0.pause();
         let is_paused = || platform::is_paused(self.0.id());
-        eventually_blocking("the process is paused", LATE, is_paused);
+        eventually_blocking("the process is paused", TIMEOUT, is_paused);
     }
 
     /// Ends its standard input, waits until it is gone, and gives what it said since the last
@@ -68,9 +65,10 @@ impl Child {
 }
 
 /// The sum of `name=number` in what the processes said.
-fn sum(said: &[String], name: &str) -> u64 {
+fn sum(outputs: &[String], name: &str) -> u64 {
     let prefix = format!("{name}=");
-    said.iter()
+    outputs
+        .iter()
         .flat_map(|text| text.split_whitespace())
         .filter_map(|word| word.strip_prefix(&prefix))
         .map(|number| number.parse::<u64>().unwrap())
@@ -81,7 +79,7 @@ fn sum(said: &[String], name: &str) -> u64 {
 fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < LATE, "no worker was met between its two steps");
+        assert!(start.elapsed() < TIMEOUT, "no worker was met between its two steps");
         let now = resource.look(HOT);
         let holder = workers.iter().position(|worker| worker.pid() == now.process);
         let (Some(holder), "read") = (holder, now.stage.as_str()) else {
@@ -89,7 +87,7 @@ fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
         };
         workers[holder].pause();
         // What it had sent before it was paused has arrived by the second look.
-        let unchanged = |look: Counter| look.stage == "read" && look.process == now.process;
+        let unchanged = |counter: Counter| counter.stage == "read" && counter.process == now.process;
         if unchanged(resource.look(HOT)) && unchanged(resource.look(HOT)) {
             return holder;
         }
@@ -98,9 +96,11 @@ fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
 }
 
 /// Waits until the others have passed the hot lock on a few times.
-fn others_go_on(resource: &mut Resource) {
+fn until_progress(resource: &mut Resource) {
     let before = resource.look(HOT).accepted;
-    eventually_blocking("the others go on", LATE, || resource.look(HOT).accepted >= before + 5);
+    eventually_blocking("the others go on", TIMEOUT, || {
+        resource.look(HOT).accepted >= before + 5
+    });
 }
 
 #[test]
@@ -111,35 +111,35 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
     let mut workers: Vec<Child> = (0..PROCESSES)
         .map(|_| Child::work(&locks, &server, records.path()))
         .collect();
-    others_go_on(&mut resource);
+    until_progress(&mut resource);
 
     // Some are paused past their ttl, in the middle of their work; others take the lock, and the
     // sleeper, who has not noticed, must not get its write through.
     let mut paused = Vec::new();
     let start = Instant::now();
     while paused.len() < 3 || resource.look(HOT).stopped == 0 {
-        assert!(start.elapsed() < LATE, "no overlap in {} pauses", paused.len());
-        let sleeper = pause_a_holder(&workers, &mut resource);
+        assert!(start.elapsed() < TIMEOUT, "no overlap in {} pauses", paused.len());
+        let paused_holder = pause_a_holder(&workers, &mut resource);
         let since = Instant::now();
-        eventually_blocking("its ttl is over", LATE, || since.elapsed() > TTL);
-        others_go_on(&mut resource);
-        workers[sleeper].0.resume();
-        others_go_on(&mut resource);
-        paused.push(workers[sleeper].pid());
+        eventually_blocking("its ttl is over", TIMEOUT, || since.elapsed() > TTL);
+        until_progress(&mut resource);
+        workers[paused_holder].0.resume();
+        until_progress(&mut resource);
+        paused.push(workers[paused_holder].pid());
     }
     // Some are killed in the middle of their work; new ones come.
     for _ in 0..3 {
         let victim = pause_a_holder(&workers, &mut resource);
         workers[victim].0.kill();
         workers[victim] = Child::work(&locks, &server, records.path());
-        others_go_on(&mut resource);
+        until_progress(&mut resource);
     }
-    eventually_blocking("all locks were used", LATE, || {
+    eventually_blocking("all locks were used", TIMEOUT, || {
         resource.counters().len() > 20 && resource.look(HOT).accepted > 300
     });
 
-    let calm: Vec<bool> = workers.iter().map(|worker| !paused.contains(&worker.pid())).collect();
-    let said: Vec<String> = workers.into_iter().map(Child::finish).collect();
+    let unpaused: Vec<bool> = workers.iter().map(|worker| !paused.contains(&worker.pid())).collect();
+    let outputs: Vec<String> = workers.into_iter().map(Child::finish).collect();
     let counters: Vec<Counter> = resource
         .counters()
         .iter()
@@ -154,7 +154,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         paused.len(),
         total(|counter| counter.stopped)
     );
-    println!("{}", said.join("\n"));
+    println!("{}", outputs.join("\n"));
 
     for counter in &counters {
         assert_eq!(counter.value, counter.accepted, "an update was lost: {counter:?}");
@@ -164,22 +164,22 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         total(|counter| counter.stopped) > 0,
         "no overlap happened, so this test showed nothing"
     );
-    for text in &said {
+    for text in &outputs {
         assert!(
             sum(std::slice::from_ref(text), "done") > 0,
             "a process never got a lock: {text}"
         );
     }
-    judge(records.path());
-    let calm: Vec<String> = said
+    check_histories(records.path());
+    let unpaused: Vec<String> = outputs
         .into_iter()
-        .zip(calm)
-        .filter_map(|(text, calm)| calm.then_some(text))
+        .zip(unpaused)
+        .filter_map(|(text, unpaused)| unpaused.then_some(text))
         .collect();
     assert_eq!(
-        sum(&calm, "unavailable"),
+        sum(&unpaused, "unavailable"),
         0,
-        "the server was there all the time: {calm:?}"
+        "the server was there all the time: {unpaused:?}"
     );
 
     // What the killed ones held ends with its ttl; the others released.
@@ -199,7 +199,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
 }
 
 /// What all clients saw of all locks is what a lock would have shown them, under all five models.
-fn judge(records: &Path) {
+fn check_histories(records: &Path) {
     const STEPS: usize = 2_000_000;
     let locks = Event::read(records);
     let (mut operations, mut undecided, mut reentries, mut losses) = (0, 0, 0, 0);
@@ -269,7 +269,7 @@ fn a_waiter_gets_the_lock_of_a_killed_process_when_its_ttl_is_over() {
     runtime.block_on(async {
         let manager = LockManager::connect(&server.url()).await.unwrap();
         let start = Stopwatch::start();
-        let guard = manager.lock("job").wait(LATE).acquire().await.unwrap();
+        let guard = manager.lock("job").wait(TIMEOUT).acquire().await.unwrap();
         let waited = start.elapsed();
         assert!(
             waited < ttl + Duration::from_secs(2),
@@ -285,7 +285,7 @@ fn a_process_paused_past_its_ttl_notices_when_it_wakes() {
     let mut child = Child::hold(&server, TTL);
     assert!(child.line().starts_with("held "));
     child.pause();
-    eventually_blocking("the lock is free", TTL + LATE, || !server.exists("lock:job"));
+    eventually_blocking("the lock is free", TTL + TIMEOUT, || !server.exists("lock:job"));
     child.0.resume();
     assert_eq!(child.line(), "lost Expired");
 }
@@ -293,16 +293,16 @@ fn a_process_paused_past_its_ttl_notices_when_it_wakes() {
 #[test]
 fn a_process_paused_past_its_ttl_does_not_take_the_lock_from_the_next_holder() {
     let server = RedisServer::start();
-    let mut sleeper = Child::hold(&server, TTL);
-    assert!(sleeper.line().starts_with("held "));
-    sleeper.pause();
-    eventually_blocking("the lock is free", TTL + LATE, || !server.exists("lock:job"));
+    let mut paused_holder = Child::hold(&server, TTL);
+    assert!(paused_holder.line().starts_with("held "));
+    paused_holder.pause();
+    eventually_blocking("the lock is free", TTL + TIMEOUT, || !server.exists("lock:job"));
     let mut next = Child::hold(&server, Duration::from_secs(600));
     assert!(next.line().starts_with("held "));
     let value = server.get("lock:job");
-    sleeper.0.resume();
-    assert!(sleeper.line().starts_with("lost "));
-    sleeper.finish();
+    paused_holder.0.resume();
+    assert!(paused_holder.line().starts_with("lost "));
+    paused_holder.finish();
     assert_eq!(server.get("lock:job"), value);
     assert_eq!(next.finish(), "done");
 }

@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_tests::process::{self, find_program};
-use lock_tests::{Proxy, RedisServer, eventually, spawn};
+use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn};
 
-const LATE: Duration = Duration::from_secs(20);
-const SOON: Duration = Duration::from_secs(2);
 const LONG: Duration = Duration::from_secs(600);
 
 async fn without_namespace() -> (RedisServer, LockManager) {
@@ -65,7 +63,10 @@ async fn a_waiter_gets_the_lock_that_a_plain_client_released() {
     let waiting = spawn(async move { manager.lock("order:42").wait(LONG).acquire().await });
     // Nobody tells us of a plain client's release: the re-check finds it, every 500 ms at the
     // latest.
-    eventually("the waiter asked", LATE, async || proxy.requests_with("order:42") > 0).await;
+    eventually("the waiter asked", TIMEOUT, async || {
+        proxy.requests_with("order:42") > 0
+    })
+    .await;
     assert!(plain_release(&server, "order:42", "theirs"));
     let _guard = tokio::time::timeout(SOON, waiting)
         .await
@@ -124,7 +125,7 @@ async fn our_release_after_our_loss_leaves_a_plain_clients_lock_alone() {
         .await
         .unwrap();
     guard.lease().lost().await;
-    eventually("the plain client has the lock", LATE, async || {
+    eventually("the plain client has the lock", TIMEOUT, async || {
         plain_acquire(&server, "order:42", "theirs", "600000")
     })
     .await;

@@ -8,15 +8,16 @@ use futures_util::future::join_all;
 use lock_runtime::store::{LockStore, Ownership, StoreError};
 use lock_runtime::{Fence, LostReason};
 use lock_tests::traces::Traces;
-use lock_tests::{Stopwatch, eventually, poll_until, within};
+use lock_tests::{Stopwatch, TIMEOUT, eventually, poll_until, within};
 
 use crate::test_store::{Fault, Method, TestStore, manager, ms};
 
 const LONG: Duration = Duration::from_secs(600);
-const SOON: Duration = Duration::from_secs(5);
+/// The longest that a call takes when the store does not reply.
+const CALL_LIMIT: Duration = Duration::from_secs(5);
 
 async fn until_free(store: &TestStore, key: &str) {
-    eventually("the lock is free", SOON, async || store.remaining(key).is_none()).await;
+    eventually("the lock is free", TIMEOUT, async || store.remaining(key).is_none()).await;
 }
 
 #[tokio::test]
@@ -35,7 +36,7 @@ async fn a_broken_store_makes_calls_unavailable_and_leases_lost_on_time_and_harm
         let guard = locks.lock("held").ttl(ms(2_000)).acquire().await.unwrap();
         store.break_down(fault);
         let (error, reason) = tokio::join!(
-            within(SOON, "the call", locks.lock("new").try_acquire()),
+            within(CALL_LIMIT, "the call", locks.lock("new").try_acquire()),
             within(ms(2_200), "the loss", guard.lease().lost()),
         );
         let error = error.unwrap_err();
@@ -100,7 +101,9 @@ async fn a_grant_whose_caller_has_gone_is_released_before_the_next_call_asks() {
             .into_iter()
             .for_each(|fault| store.inject(Method::Acquire, fault, 1));
         let locks = manager(&store).await;
-        let sent = eventually("the request is sent", SOON, async || store.count(Method::Acquire) > 0);
+        let sent = eventually("the request is sent", TIMEOUT, async || {
+            store.count(Method::Acquire) > 0
+        });
         // On a busy machine, the call may finish first. Its guard is then dropped.
         tokio::select! {
             biased;
@@ -129,7 +132,7 @@ async fn an_acquire_that_arrives_after_its_release_is_released_again() {
         .unwrap();
     // The late request draws the second fencing token, so a probe sees a gap.
     let mut expected = 1;
-    eventually("the late request has arrived", SOON, async || {
+    eventually("the late request has arrived", TIMEOUT, async || {
         expected += 1;
         let fence = store.try_acquire(&expected.to_string(), "probe", LONG).await.unwrap();
         fence.unwrap().get() > expected
@@ -149,7 +152,7 @@ async fn a_failed_release_is_retried_and_a_lost_reply_to_one_is_no_lost_lease() 
         store.inject(Method::Release, fault, usize::MAX);
         assert!(guard.release().await.unwrap_err().is_unavailable());
         store.recover();
-        eventually("the lock is free", SOON * 2, async || store.remaining("a").is_none()).await;
+        eventually("the lock is free", TIMEOUT, async || store.remaining("a").is_none()).await;
     }
 }
 
@@ -158,7 +161,7 @@ async fn a_lease_counts_from_its_request_and_a_slow_store_still_works() {
     let store = TestStore::with_rtt(ms(1_200));
     let guard = manager(&store).await.lock("a").ttl(ms(12_000)).acquire().await.unwrap();
     assert!(guard.lease().remaining() <= ms(10_800));
-    eventually("a renewal counts", SOON * 2, async || store.count(Method::Renew) > 0).await;
+    eventually("a renewal counts", TIMEOUT, async || store.count(Method::Renew) > 0).await;
     guard.release().await.unwrap();
 }
 
@@ -171,7 +174,7 @@ async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
     let one_key = join_all((0..1_000).map(|_| locks.lock("stuck").try_acquire()));
     let many_keys = join_all((0..300).map(|number| locks.lock(format!("stuck:{number}")).wait(LONG).acquire()));
     let other = async {
-        eventually("the crowds have begun", SOON, async || {
+        eventually("the crowds have begun", TIMEOUT, async || {
             store.count(Method::Acquire) > 100
         })
         .await;
@@ -199,9 +202,11 @@ async fn a_slow_grant_is_released_when_it_arrives() {
     let store = TestStore::default();
     store.inject(Method::Acquire, Fault::IsSlow(ms(4_200)), 1);
     let locks = manager(&store).await;
-    let sent = eventually("the request is sent", SOON, async || store.count(Method::Acquire) > 0);
+    let sent = eventually("the request is sent", TIMEOUT, async || {
+        store.count(Method::Acquire) > 0
+    });
     poll_until(locks.lock("a").ttl(ms(2_000)).acquire(), sent).await;
-    eventually("the release", SOON * 2, async || {
+    eventually("the release", TIMEOUT, async || {
         store.state().has_granted_and_deleted_all()
     })
     .await;
@@ -213,7 +218,10 @@ async fn a_shutdown_releases_held_locks_and_those_that_are_granted_during_it() {
     let locks = manager(&store).await;
     let _guard = locks.lock("held").ttl(LONG).acquire().await.unwrap();
     let call = tokio::spawn(locks.lock("late").ttl(LONG).acquire());
-    eventually("the request is sent", SOON, async || store.count(Method::Acquire) == 2).await;
+    eventually("the request is sent", TIMEOUT, async || {
+        store.count(Method::Acquire) == 2
+    })
+    .await;
     call.abort();
     locks.shutdown(Duration::ZERO).await;
     assert_eq!([store.remaining("held"), store.remaining("late")], [None, None]);
@@ -227,7 +235,7 @@ async fn the_runtime_of_a_store_outlives_the_manager() {
     locks.lock("a").acquire().await.unwrap().release().await.unwrap();
     locks.shutdown(Duration::ZERO).await;
     drop(locks);
-    eventually("the manager has dropped the store", SOON, async || {
+    eventually("the manager has dropped the store", TIMEOUT, async || {
         store.is_last_clone()
     })
     .await;
@@ -244,7 +252,7 @@ async fn a_slow_grant_is_not_reported_as_a_late_renewal() {
     store.inject(Method::Acquire, Fault::IsSlow(ms(3_000)), 1);
     let request = manager(&store).await.lock("slow").ttl(ms(6_000)).renew_every(ms(500));
     let _guard = request.wait(LONG).acquire().await.unwrap();
-    eventually("a renewal", SOON, async || store.count(Method::Renew) > 1).await;
+    eventually("a renewal", TIMEOUT, async || store.count(Method::Renew) > 1).await;
     let warnings = traces.events(|event| event.is_warning() && event.fields.say("renewal is late"));
     assert!(warnings.is_empty() || stopwatch.stalled() > ms(200), "{warnings:?}");
 }
@@ -293,7 +301,7 @@ async fn renewals_that_hang_for_some_keys_cost_no_other_lease() {
     store.state().faulty_key = Some("bad");
     store.inject(Method::Renew, Fault::Hangs, usize::MAX);
     let losses = guards.iter().step_by(3).map(|guard| guard.lease().lost());
-    within(SOON, "the losses", join_all(losses)).await;
+    within(CALL_LIMIT, "the losses", join_all(losses)).await;
     tokio::time::sleep(ms(500)).await;
     assert_eq!(guards.iter().filter(|guard| guard.lease().is_held()).count(), 60);
 }

@@ -1,15 +1,15 @@
 //! The server checks when a manager connects, and their messages.
 
 use lock_runtime::LockManager;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, Replication, SentinelGroup, within};
+use lock_tests::{ClusterGroup, Proxy, RedisServer, RedlockGroup, Replication, SentinelGroup, within};
 use tracing::Level;
 
-use crate::collector::{self, a_warning, an_event};
-use crate::rewriting_proxy::{behind_by, forged, of_version};
-use crate::support::{ANSWER, manager, works};
+use crate::collector::{self, until_event, until_warning};
+use crate::rewriting_proxy::{rewriting_proxy_url, with_clock_behind, with_version};
+use crate::support::{CALL_LIMIT, assert_acquires, manager};
 
 /// The server may throw locks away when its memory is full.
-fn evicting() -> RedisServer {
+fn evicting_server() -> RedisServer {
     RedisServer::start_with(|config| {
         config.set("maxmemory-policy", "allkeys-lru").set("maxmemory", "1gb");
     })
@@ -20,7 +20,7 @@ fn evict(server: &RedisServer, policy: &str) {
     server.cli(&["CONFIG", "SET", "maxmemory", "1gb"]);
 }
 
-fn speaks_of_eviction(text: &str, server: &RedisServer) -> bool {
+fn mentions_eviction(text: &str, server: &RedisServer) -> bool {
     text.contains(&server.port().to_string()) && text.contains("maxmemory-policy") && text.contains("noeviction")
 }
 
@@ -34,17 +34,17 @@ fn warnings_of(server: &RedisServer) -> Vec<String> {
 #[tokio::test]
 async fn a_server_that_may_evict_locks_is_warned_about() {
     collector::install();
-    let server = evicting();
+    let server = evicting_server();
     let manager = manager(&server.url(), "one").await;
-    a_warning("the policy", |text| speaks_of_eviction(text, &server)).await;
-    works(&manager, "job").await;
+    until_warning("the policy", |text| mentions_eviction(text, &server)).await;
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn a_server_as_it_should_be_is_not_warned_about() {
     collector::install();
     let server = RedisServer::start();
-    works(&manager(&server.url(), "one").await, "job").await;
+    assert_acquires(&manager(&server.url(), "one").await, "job").await;
     assert_eq!(warnings_of(&server), [""; 0]);
 }
 
@@ -53,8 +53,8 @@ async fn each_member_of_a_redlock_group_is_looked_at() {
     collector::install();
     let group = RedlockGroup::start(3);
     evict(&group.members[1], "volatile-ttl");
-    works(&manager(&group.url(), "one").await, "job").await;
-    a_warning("the policy", |text| speaks_of_eviction(text, &group.members[1])).await;
+    assert_acquires(&manager(&group.url(), "one").await, "job").await;
+    until_warning("the policy", |text| mentions_eviction(text, &group.members[1])).await;
     assert!(warnings_of(&group.members[0]).is_empty());
 }
 
@@ -63,8 +63,8 @@ async fn the_master_that_the_sentinels_name_is_looked_at() {
     collector::install();
     let group = SentinelGroup::start();
     evict(&group.servers[0], "allkeys-lfu");
-    works(&manager(&group.url(), "one").await, "job").await;
-    a_warning("the policy", |text| speaks_of_eviction(text, &group.servers[0])).await;
+    assert_acquires(&manager(&group.url(), "one").await, "job").await;
+    until_warning("the policy", |text| mentions_eviction(text, &group.servers[0])).await;
 }
 
 #[tokio::test]
@@ -74,9 +74,9 @@ async fn the_nodes_of_a_cluster_are_looked_at() {
     for node in cluster.nodes() {
         evict(node, "allkeys-random");
     }
-    works(&manager(&cluster.url(), "one").await, "job").await;
+    assert_acquires(&manager(&cluster.url(), "one").await, "job").await;
     for node in cluster.nodes() {
-        a_warning("the policy", |text| speaks_of_eviction(text, node)).await;
+        until_warning("the policy", |text| mentions_eviction(text, node)).await;
     }
 }
 
@@ -85,10 +85,10 @@ async fn a_replica_is_refused_or_warned_about_when_a_manager_connects() {
     collector::install();
     let replication = Replication::start(1);
     let replica = &replication.replicas[0];
-    let text = match within(ANSWER, "connect", LockManager::connect(replica.url())).await {
+    let text = match within(CALL_LIMIT, "connect", LockManager::connect(replica.url())).await {
         Err(error) => error.to_string(),
         Ok(_) => {
-            a_warning("the replica", |text| {
+            until_warning("the replica", |text| {
                 text.contains(&replica.port().to_string()) && text.contains("replica")
             })
             .await;
@@ -102,16 +102,16 @@ async fn a_replica_is_refused_or_warned_about_when_a_manager_connects() {
 #[tokio::test]
 async fn a_server_that_forbids_the_questions_gets_a_note_and_works() {
     collector::install();
-    let server = evicting();
+    let server = evicting_server();
     server.user(
         "locker",
         "correct-horse",
         &["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"],
     );
     let url = server.url_with("locker:correct-horse@", "");
-    works(&manager(&url, "one").await, "job").await;
+    assert_acquires(&manager(&url, "one").await, "job").await;
     let port = server.port().to_string();
-    an_event(Level::INFO, "what could not be asked", |text| {
+    until_event(Level::INFO, "what could not be asked", |text| {
         text.contains(&port) && (text.contains("INFO") || text.contains("CONFIG"))
     })
     .await;
@@ -122,22 +122,22 @@ async fn a_server_that_forbids_the_questions_gets_a_note_and_works() {
 #[tokio::test]
 async fn a_server_that_forbids_config_alone_is_asked_otherwise() {
     collector::install();
-    let server = evicting();
+    let server = evicting_server();
     server.user("locker", "correct-horse", &["~lock:*", "&lock:*", "+@all", "-CONFIG"]);
     let url = server.url_with("locker:correct-horse@", "");
-    works(&manager(&url, "one").await, "job").await;
-    a_warning("the policy", |text| speaks_of_eviction(text, &server)).await;
+    assert_acquires(&manager(&url, "one").await, "job").await;
+    until_warning("the policy", |text| mentions_eviction(text, &server)).await;
 }
 
 #[tokio::test]
 async fn a_server_that_is_too_old_is_an_error_or_a_warning_with_its_version() {
     collector::install();
     let server = RedisServer::start();
-    let url = forged(&server, of_version("2.8.99"));
-    let text = match within(ANSWER, "connect", LockManager::connect(&url)).await {
+    let url = rewriting_proxy_url(&server, with_version("2.8.99"));
+    let text = match within(CALL_LIMIT, "connect", LockManager::connect(&url)).await {
         Err(error) => error.to_string(),
         Ok(_) => {
-            a_warning("the version", |text| text.contains("2.8.9")).await;
+            until_warning("the version", |text| text.contains("2.8.9")).await;
             return;
         }
     };
@@ -148,20 +148,20 @@ async fn a_server_that_is_too_old_is_an_error_or_a_warning_with_its_version() {
 async fn a_clock_that_differs_is_warned_about() {
     collector::install();
     let server = RedisServer::start();
-    let url = forged(&server, behind_by(3600));
+    let url = rewriting_proxy_url(&server, with_clock_behind(3600));
     let port = url.rsplit_once(':').unwrap().1.to_owned();
     let manager = manager(&url, "one").await;
-    a_warning("the clock", |text| text.contains(&port) && text.contains("clock")).await;
-    works(&manager, "job").await;
+    until_warning("the clock", |text| text.contains(&port) && text.contains("clock")).await;
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn the_checks_do_not_make_connect_late_when_the_server_is_slow() {
     let server = RedisServer::start();
-    let proxy = lock_tests::Proxy::to(&server);
+    let proxy = Proxy::to(&server);
     proxy.delay(std::time::Duration::from_millis(200));
     let connecting = LockManager::connect(proxy.url());
-    drop(within(ANSWER, "connect", connecting).await.unwrap());
+    drop(within(CALL_LIMIT, "connect", connecting).await.unwrap());
 }
 
 #[tokio::test]
@@ -171,11 +171,11 @@ async fn neither_a_policy_without_a_limit_nor_the_time_of_envoy_is_warned_about(
         config.set("maxmemory-policy", "allkeys-lru");
     });
     // Envoy's second number counts the microseconds since 1970.
-    let url = forged(&server, |reply| match reply.strip_prefix("*2\r\n$10\r\n") {
+    let url = rewriting_proxy_url(&server, |reply| match reply.strip_prefix("*2\r\n$10\r\n") {
         Some(time) => format!("*2\r\n$10\r\n{0}\r\n$16\r\n{0}500000\r\n", &time[..10]),
         None => reply,
     });
-    works(&manager(&url, "one").await, "job").await;
+    assert_acquires(&manager(&url, "one").await, "job").await;
     let address = url.trim_start_matches("redis://");
     assert!(!collector::texts(Level::WARN).iter().any(|text| text.contains(address)));
 }
@@ -183,10 +183,10 @@ async fn neither_a_policy_without_a_limit_nor_the_time_of_envoy_is_warned_about(
 #[tokio::test]
 async fn a_replica_in_a_valkey_cluster_is_no_reason_to_refuse() {
     let server = RedisServer::start();
-    let url = forged(&server, |reply| {
+    let url = rewriting_proxy_url(&server, |reply| {
         let as_valkey = reply.replace("redis_mode:standalone", "server_mode:cluster  ");
         let as_valkey = as_valkey.replace("server_mode:standalone", "server_mode:cluster   ");
         as_valkey.replace("role:master", "role:slave ")
     });
-    works(&manager(&url, "one").await, "job").await;
+    assert_acquires(&manager(&url, "one").await, "job").await;
 }

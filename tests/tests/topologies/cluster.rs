@@ -3,15 +3,16 @@
 use std::collections::HashSet;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{ClusterGroup, RedisServer, eventually, until_renewed, within};
+use lock_tests::{ClusterGroup, RedisServer, SOON, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
-    ANSWER, LATE, LONG, SOON, conflicts, full, locks, manager, two_managers, unavailable, until_no_lock_is_left,
-    until_subscribed, waiting, watched, works, works_again,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_unavailable,
+    hold_with_fast_renewal, lock_keys, manager, redis_key, start_waiter, two_managers, until_no_lock_is_left,
+    until_subscribed,
 };
 
 async fn refused(url: &str) -> LockError {
-    within(ANSWER, url, LockManager::connect(url)).await.expect_err(url)
+    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
 }
 
 #[tokio::test]
@@ -24,10 +25,10 @@ async fn locks_over_many_slots_exclude_and_come_free() {
         guards.push(one.lock(name.as_str()).acquire().await.unwrap());
     }
     for name in &names {
-        conflicts(&two, name).await;
+        assert_conflict(&two, name).await;
     }
-    let mut held: Vec<_> = cluster.nodes().iter().flat_map(locks).collect();
-    let mut expected: Vec<_> = names.iter().map(|name| full(name)).collect();
+    let mut held: Vec<_> = cluster.nodes().iter().flat_map(lock_keys).collect();
+    let mut expected: Vec<_> = names.iter().map(|name| redis_key(name)).collect();
     held.sort();
     expected.sort();
     assert_eq!(held, expected, "a key is the namespace and the key, and nothing else");
@@ -35,7 +36,7 @@ async fn locks_over_many_slots_exclude_and_come_free() {
         guard.release().await.unwrap();
     }
     until_no_lock_is_left(cluster.nodes()).await;
-    works(&two, "order:1").await;
+    assert_acquires(&two, "order:1").await;
 }
 
 #[tokio::test]
@@ -49,8 +50,8 @@ async fn nothing_is_left_but_one_counter_for_each_slot_that_had_a_lock() {
             format!("{{{number}}}a"),
             format!("{{{number}}}b"),
         ] {
-            works(&manager, &name).await;
-            slots.insert(cluster.slot_of(&full(&name)));
+            assert_acquires(&manager, &name).await;
+            slots.insert(cluster.slot_of(&redis_key(&name)));
         }
     }
     manager.shutdown(SOON).await;
@@ -81,7 +82,7 @@ async fn leases_on_all_nodes_are_renewed() {
     for node in 0..3 {
         for prefix in ["lock:a", "lock:b"] {
             let key = cluster.key_on(node, prefix);
-            guards.push(watched(&manager, key.trim_start_matches("lock:")).await);
+            guards.push(hold_with_fast_renewal(&manager, key.trim_start_matches("lock:")).await);
         }
     }
     for guard in &guards {
@@ -102,7 +103,7 @@ async fn the_leases_of_each_slot_are_renewed_in_one_request() {
             let key = format!("{{{tag}}}{number}");
             guards.push(manager.lock(&*key).ttl(LONG).acquire().await.unwrap());
             let node = cluster.node(cluster.node_of(tag));
-            assert_eq!(node.cli(&["PEXPIRE", &full(&key), "300000"]), "1");
+            assert_eq!(node.cli(&["PEXPIRE", &redis_key(&key), "300000"]), "1");
         }
     }
     let calls = |command: &str| -> usize {
@@ -123,9 +124,9 @@ async fn the_leases_of_each_slot_are_renewed_in_one_request() {
         let held = manager.inspect(format!("{{{tag}}}0")).await.unwrap();
         assert!(held.is_some());
     }
-    eventually("all are renewed", LATE, async || {
+    eventually("all are renewed", TIMEOUT, async || {
         let mut nodes = cluster.nodes().iter();
-        nodes.all(|node| locks(node).iter().all(|key| node.ttl(key).unwrap() > LONG / 2))
+        nodes.all(|node| lock_keys(node).iter().all(|key| node.ttl(key).unwrap() > LONG / 2))
     })
     .await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
@@ -133,9 +134,9 @@ async fn the_leases_of_each_slot_are_renewed_in_one_request() {
     println!("{requests} requests renewed {renewed} times a lease");
     // Each look once more where its connection was dead, and each slot where the script was
     // unknown.
-    let looks = tags.len() * 3;
+    let rechecks = tags.len() * 3;
     assert!(
-        requests <= renewed / LEASES + looks,
+        requests <= renewed / LEASES + rechecks,
         "{requests} requests renewed {renewed} times a lease"
     );
 }
@@ -160,15 +161,15 @@ async fn one_named_node_is_enough_for_all_locks_and_their_fences() {
 async fn a_node_without_our_scripts_gets_them_again() {
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
-    let guard = watched(&manager, "job").await;
+    let guard = hold_with_fast_renewal(&manager, "job").await;
     let node = cluster.node(cluster.node_of("lock:job"));
     node.cli(&["SCRIPT", "FLUSH"]);
     until_renewed(guard.lease()).await;
     node.cli(&["SCRIPT", "FLUSH"]);
     within(SOON, "release", guard.release()).await.unwrap();
-    assert!(locks(node).is_empty());
+    assert!(lock_keys(node).is_empty());
     node.cli(&["SCRIPT", "FLUSH"]);
-    works(&manager, "job").await;
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
@@ -177,11 +178,11 @@ async fn a_node_gets_our_scripts_while_another_hangs() {
     let manager = manager(&cluster.url(), "one").await;
     let key = cluster.key_on(0, "lock:");
     let key = key.trim_start_matches("lock:");
-    works(&manager, key).await;
+    assert_acquires(&manager, key).await;
     // A replica: the cluster stays well.
     cluster.pause(4);
     cluster.node(0).cli(&["SCRIPT", "FLUSH"]);
-    works(&manager, key).await;
+    assert_acquires(&manager, key).await;
 }
 
 #[tokio::test]
@@ -194,16 +195,16 @@ async fn a_node_that_hangs_does_not_disturb_the_locks_of_the_others() {
     let [one, two] = two_managers(&cluster.url()).await;
     let keys: Vec<_> = (0..3).map(|node| cluster.key_on(node, "lock:")).collect();
     let keys: Vec<_> = keys.iter().map(|key| key.trim_start_matches("lock:")).collect();
-    let on_hung = watched(&one, keys[0]).await;
-    let held = watched(&one, keys[1]).await;
+    let on_hung = hold_with_fast_renewal(&one, keys[0]).await;
+    let held = hold_with_fast_renewal(&one, keys[1]).await;
     cluster.pause(0);
     for _ in 0..5 {
-        works(&one, keys[2]).await;
+        assert_acquires(&one, keys[2]).await;
     }
     until_renewed(held.lease()).await;
-    conflicts(&two, keys[1]).await;
-    unavailable(&two, keys[0]).await;
-    works(&one, keys[2]).await;
+    assert_conflict(&two, keys[1]).await;
+    assert_unavailable(&two, keys[0]).await;
+    assert_acquires(&one, keys[2]).await;
     until_renewed(held.lease()).await;
     cluster.resume(0);
     until_renewed(on_hung.lease()).await;
@@ -215,21 +216,21 @@ async fn a_cluster_that_has_lost_slots_is_unavailable() {
     let manager = manager(&cluster.url(), "one").await;
     let key = cluster.key_on(1, "lock:");
     let key = key.trim_start_matches("lock:").to_owned();
-    works(&manager, &key).await;
+    assert_acquires(&manager, &key).await;
     cluster.kill(2);
-    eventually("the cluster is down", LATE, async || {
+    eventually("the cluster is down", TIMEOUT, async || {
         cluster.node(1).cli(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     })
     .await;
     // At first it may name the node that was killed.
-    eventually("an error says that the cluster is down", LATE, async || {
-        let error = unavailable(&manager, &key).await;
+    eventually("an error says that the cluster is down", TIMEOUT, async || {
+        let error = assert_unavailable(&manager, &key).await;
         error.to_string().to_lowercase().contains("cluster")
     })
     .await;
     cluster.restart(2);
     cluster.until_ok();
-    drop(works_again(&manager, &key).await);
+    drop(acquire_when_available(&manager, &key).await);
 }
 
 #[tokio::test]
@@ -237,15 +238,18 @@ async fn lost_replies_leave_one_holder_and_no_key() {
     let cluster = ClusterGroup::behind_proxies();
     let [one, two] = two_managers(&cluster.url()).await;
     let node = cluster.node_of("lock:job");
-    works(&one, "job").await;
+    assert_acquires(&one, "job").await;
     for _ in 0..3 {
         cluster.proxy(node).lose_reply_to("lock:job");
-        let guard = works_again(&one, "job").await;
-        conflicts(&two, "job").await;
+        let guard = acquire_when_available(&one, "job").await;
+        assert_conflict(&two, "job").await;
         cluster.proxy(node).lose_reply_to("lock:job");
         // Known or not, it is done in the end.
         drop(guard);
-        eventually("the lock is free", LATE, async || locks(cluster.node(node)).is_empty()).await;
+        eventually("the lock is free", TIMEOUT, async || {
+            lock_keys(cluster.node(node)).is_empty()
+        })
+        .await;
     }
 }
 
@@ -258,10 +262,10 @@ async fn a_release_wakes_a_waiter_wherever_the_lock_is() {
         let key = cluster.key_on(node, "lock:");
         let key = key.trim_start_matches("lock:");
         let guard = one.lock(key).ttl(LONG).acquire().await.unwrap();
-        let waiter = waiting(&two, key);
+        let waiter = start_waiter(&two, key);
         until_subscribed(&nodes, key, 1).await;
         guard.release().await.unwrap();
-        drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
+        drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
     }
 }
 
@@ -274,7 +278,7 @@ async fn an_operator_sees_the_holder_and_can_free_the_lock() {
         let holder = two.inspect(key).await.unwrap().expect("it is held");
         assert_eq!(holder.owner(), "one");
         assert!(two.force_release(key).await.unwrap());
-        works(&two, key).await;
+        assert_acquires(&two, key).await;
     }
 }
 
@@ -283,7 +287,7 @@ async fn connect_works_while_a_named_node_is_dead_or_hung() {
     let mut cluster = ClusterGroup::with_replicas();
     cluster.pause(3);
     cluster.kill(4);
-    works(&manager(&cluster.url(), "one").await, "job").await;
+    assert_acquires(&manager(&cluster.url(), "one").await, "job").await;
 }
 
 #[tokio::test]
@@ -317,6 +321,6 @@ async fn nodes_that_are_to_have_names_and_have_none_are_found_by_their_addresses
     }
     let manager = manager(&cluster.url(), "one").await;
     for number in 0..20 {
-        works(&manager, &format!("job:{number}")).await;
+        assert_acquires(&manager, &format!("job:{number}")).await;
     }
 }

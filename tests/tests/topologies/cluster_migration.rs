@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{ClusterGroup, Migration, until_renewed, within};
+use lock_tests::{ClusterGroup, Migration, SOON, eventually, until_renewed, within};
 
 use crate::support::{
-    ANSWER, LONG, SOON, conflicts, is_not_given, two_managers, until_no_lock_is_left, watched, works, works_again,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_not_granted,
+    hold_with_fast_renewal, two_managers, until_no_lock_is_left,
 };
 
 /// The lock of all these tests; `job` has no braces, so its slot is the whole key's.
 const LOCK: &str = "lock:job";
 
 /// The slot of the lock, opened for the move to the next node.
-fn opened(cluster: &ClusterGroup) -> Migration<'_> {
+fn start_migration(cluster: &ClusterGroup) -> Migration<'_> {
     let slot = cluster.slot_of(LOCK);
     cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3)
 }
@@ -26,8 +27,8 @@ fn counters(migration: &Migration<'_>) -> Vec<String> {
     keys
 }
 
-async fn fence_of_a_turn(manager: &LockManager) -> u64 {
-    let guard = works_again(manager, "job").await;
+async fn next_fence(manager: &LockManager) -> u64 {
+    let guard = acquire_when_available(manager, "job").await;
     let fence = guard.fence().get();
     guard.release().await.unwrap();
     fence
@@ -37,54 +38,54 @@ async fn fence_of_a_turn(manager: &LockManager) -> u64 {
 async fn a_held_lock_moves_step_by_step_there_and_back() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     let home = cluster.node_of(LOCK);
     for to in [(home + 1) % 3, (home + 2) % 3, home] {
         let migration = cluster.migrate(cluster.slot_of(LOCK), to);
         until_renewed(guard.lease()).await;
-        conflicts(&two, "job").await;
+        assert_conflict(&two, "job").await;
         migration.move_keys();
         until_renewed(guard.lease()).await;
-        conflicts(&two, "job").await;
+        assert_conflict(&two, "job").await;
         migration.finish();
         until_renewed(guard.lease()).await;
-        conflicts(&two, "job").await;
+        assert_conflict(&two, "job").await;
         assert!(cluster.node(to).exists(LOCK));
     }
     within(SOON, "release", guard.release()).await.unwrap();
-    works(&two, "job").await;
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]
 async fn a_lock_that_moved_before_its_counter_stays_held() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    let guard = watched(&one, "job").await;
-    let migration = opened(&cluster);
+    let guard = hold_with_fast_renewal(&one, "job").await;
+    let migration = start_migration(&cluster);
     migration.move_key(LOCK);
     until_renewed(guard.lease()).await;
-    is_not_given(&two, "job").await;
+    assert_not_granted(&two, "job").await;
     until_renewed(guard.lease()).await;
     migration.finish();
     until_renewed(guard.lease()).await;
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
 async fn a_counter_that_moved_before_its_lock_leaves_it_held() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    let guard = watched(&one, "job").await;
-    let migration = opened(&cluster);
+    let guard = hold_with_fast_renewal(&one, "job").await;
+    let migration = start_migration(&cluster);
     for counter in counters(&migration) {
         migration.move_key(&counter);
     }
     until_renewed(guard.lease()).await;
-    is_not_given(&two, "job").await;
+    assert_not_granted(&two, "job").await;
     until_renewed(guard.lease()).await;
     migration.finish();
     until_renewed(guard.lease()).await;
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
@@ -95,7 +96,7 @@ async fn several_locks_of_a_slot_that_are_on_both_sides_are_all_renewed() {
     let names = ["{job}a", "{job}b", "{job}c"];
     let mut guards = Vec::new();
     for name in names {
-        guards.push(watched(&manager, name).await);
+        guards.push(hold_with_fast_renewal(&manager, name).await);
     }
     let slot = cluster.slot_of(names[0]);
     let migration = cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3);
@@ -119,13 +120,13 @@ async fn several_locks_of_a_slot_that_are_on_both_sides_are_all_renewed() {
 async fn a_release_finds_the_lock_while_its_slot_moves() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    let guard = watched(&one, "job").await;
-    let migration = opened(&cluster);
+    let guard = hold_with_fast_renewal(&one, "job").await;
+    let migration = start_migration(&cluster);
     migration.move_key(LOCK);
-    within(ANSWER, "release", guard.release()).await.unwrap();
+    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
     migration.finish();
     until_no_lock_is_left(cluster.nodes()).await;
-    drop(works_again(&two, "job").await);
+    drop(acquire_when_available(&two, "job").await);
 }
 
 #[tokio::test]
@@ -133,7 +134,7 @@ async fn fences_grow_while_the_slot_goes_round() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let slot = cluster.slot_of(LOCK);
-    let mut last = fence_of_a_turn(&one).await;
+    let mut last = next_fence(&one).await;
     for _ in 0..3 {
         // Far ahead of all clocks; so only the last id decides.
         let node = cluster.node(cluster.master_of(slot));
@@ -147,7 +148,7 @@ async fn fences_grow_while_the_slot_goes_round() {
         }
         cluster.move_slot(slot, (cluster.master_of(slot) + 1) % 3);
         for manager in [&one, &two] {
-            let fence = fence_of_a_turn(manager).await;
+            let fence = next_fence(manager).await;
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
@@ -158,13 +159,13 @@ async fn fences_grow_while_the_slot_goes_round() {
 async fn a_manager_that_slept_through_the_move_is_sent_on() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    works(&one, "job").await;
+    assert_acquires(&one, "job").await;
     let slot = cluster.slot_of(LOCK);
     cluster.move_slot(slot, (cluster.master_of(slot) + 1) % 3);
-    works(&one, "job").await;
+    assert_acquires(&one, "job").await;
     cluster.move_slot(slot, (cluster.master_of(slot) + 1) % 3);
-    let _guard = works_again(&two, "job").await;
-    conflicts(&one, "job").await;
+    let _guard = acquire_when_available(&two, "job").await;
+    assert_conflict(&one, "job").await;
 }
 
 #[tokio::test]
@@ -173,15 +174,15 @@ async fn a_lock_has_one_holder_while_its_slot_moves_back_and_forth() {
     let [one, two] = two_managers(&cluster.url()).await;
     let slot = cluster.slot_of(LOCK);
     let home = cluster.master_of(slot);
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     for round in 0..4 {
         let to = if round % 2 == 0 { (home + 1) % 3 } else { home };
         let migration = cluster.migrate(slot, to);
-        is_not_given(&two, "job").await;
+        assert_not_granted(&two, "job").await;
         migration.move_keys();
-        is_not_given(&two, "job").await;
+        assert_not_granted(&two, "job").await;
         migration.finish();
-        is_not_given(&two, "job").await;
+        assert_not_granted(&two, "job").await;
         guard.lease().ensure_held().unwrap();
     }
     until_renewed(guard.lease()).await;
@@ -191,17 +192,17 @@ async fn a_lock_has_one_holder_while_its_slot_moves_back_and_forth() {
 async fn a_free_lock_can_be_had_again_when_its_slot_has_moved() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    works(&one, "job").await;
-    let migration = opened(&cluster);
+    assert_acquires(&one, "job").await;
+    let migration = start_migration(&cluster);
     migration.move_keys();
     // In between it may be refused (a script's keys are on both sides), for a few seconds at most.
-    if let Ok(Some(guard)) = within(ANSWER, "in between", one.lock("job").try_acquire()).await {
-        is_not_given(&two, "job").await;
+    if let Ok(Some(guard)) = within(CALL_LIMIT, "in between", one.lock("job").try_acquire()).await {
+        assert_not_granted(&two, "job").await;
         guard.release().await.unwrap();
     }
     migration.finish();
     for manager in [&one, &two] {
-        works_again(manager, "job").await.release().await.unwrap();
+        acquire_when_available(manager, "job").await.release().await.unwrap();
     }
 }
 
@@ -224,16 +225,16 @@ async fn shared_leases_and_permits_are_renewed_and_released_whichever_keys_have_
             request.clone().acquire().await.unwrap(),
             request.acquire().await.unwrap(),
         );
-        let migration = opened(&cluster);
+        let migration = start_migration(&cluster);
         for key in migration.keys().iter().filter(|key| key.contains(moved)) {
             migration.move_key(key);
         }
         until_renewed(first.lease()).await;
         first.release().await.unwrap();
         until_renewed(second.lease()).await;
-        conflicts(&two, "job").await;
+        assert_conflict(&two, "job").await;
         second.release().await.unwrap();
-        works(&two, "job").await;
+        assert_acquires(&two, "job").await;
         migration.finish();
     }
 }
@@ -244,7 +245,7 @@ async fn a_shared_lock_that_was_released_while_its_slot_moved_does_not_last_for_
     let [one, two] = two_managers(&cluster.url()).await;
     let request = one.lock("job").shared().ttl(Duration::from_secs(600));
     let guard = request.hold_at_least(Duration::from_secs(2)).acquire().await.unwrap();
-    let migration = opened(&cluster);
+    let migration = start_migration(&cluster);
     guard.release().await.unwrap();
     migration.finish();
     let next = two.lock("job").wait(Duration::from_secs(60));
@@ -257,10 +258,10 @@ async fn a_result_is_stored_found_and_forgotten_while_its_slot_moves() {
     let [one, two] = two_managers(&cluster.url()).await;
     let mut migration = None;
     let first = one.lock("job").run_once(LONG, async {
-        migration = Some(opened(&cluster));
+        migration = Some(start_migration(&cluster));
         Ok::<_, ()>(1)
     });
-    within(ANSWER, "the first call", first).await.unwrap().unwrap();
+    within(CALL_LIMIT, "the first call", first).await.unwrap().unwrap();
     let call = |value| two.lock("job").run_once(LONG, async move { Ok::<_, ()>(value) });
     assert_eq!(call(2).await.unwrap(), Ok(1));
     assert!(two.forget("job").await.unwrap());
@@ -274,10 +275,10 @@ async fn a_key_that_moves_between_a_refused_set_and_its_pttl_is_a_conflict() {
     let cluster = ClusterGroup::behind_proxies();
     let [one, two] = two_managers(&cluster.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();
-    let (proxy, migration) = (cluster.proxy(cluster.node_of(LOCK)), opened(&cluster));
+    let (proxy, migration) = (cluster.proxy(cluster.node_of(LOCK)), start_migration(&cluster));
     proxy.freeze_before_the(1, "PTTL");
     let moves = async {
-        lock_tests::eventually("the PTTL is on its way", ANSWER, async || proxy.is_frozen()).await;
+        eventually("the PTTL is on its way", CALL_LIMIT, async || proxy.is_frozen()).await;
         migration.move_key(LOCK);
         proxy.thaw();
     };

@@ -1,10 +1,8 @@
 //! Collects all tracing output of the process as text.
 
-use lock_tests::eventually;
 use lock_tests::traces::{Traced, Traces};
+use lock_tests::{TIMEOUT, eventually};
 use tracing::Level;
-
-use crate::support::LATE;
 
 /// From now on everything is kept.
 pub(crate) fn install() {
@@ -13,22 +11,22 @@ pub(crate) fn install() {
 
 /// All texts (the fields of spans and events) at this level or above.
 pub(crate) fn texts(level: Level) -> Vec<String> {
-    let (traces, is_grave) = (Traces::of_process(), |traced: &Traced| traced.level <= level);
-    let mut traced = traces.spans(is_grave);
-    traced.extend(traces.events(is_grave));
+    let (traces, is_enabled) = (Traces::of_process(), |traced: &Traced| traced.level <= level);
+    let mut traced = traces.spans(is_enabled);
+    traced.extend(traces.events(is_enabled));
     traced.iter().map(|traced| traced.fields.to_string()).collect()
 }
 
 /// Waits for a warning with this property.
-pub(crate) async fn a_warning(what: &str, has: impl Fn(&str) -> bool) {
-    an_event(Level::WARN, what, has).await;
+pub(crate) async fn until_warning(what: &str, has: impl Fn(&str) -> bool) {
+    until_event(Level::WARN, what, has).await;
 }
 
 /// Waits for an event at this level or above with this property.
-pub(crate) async fn an_event(level: Level, what: &str, has: impl Fn(&str) -> bool) {
-    let is_it = |event: &Traced| event.level <= level && has(&event.fields.to_string());
-    eventually(&format!("the traces speak of {what}"), LATE, async || {
-        !Traces::of_process().events(is_it).is_empty()
+pub(crate) async fn until_event(level: Level, what: &str, has: impl Fn(&str) -> bool) {
+    let is_match = |event: &Traced| event.level <= level && has(&event.fields.to_string());
+    eventually(&format!("the traces speak of {what}"), TIMEOUT, async || {
+        !Traces::of_process().events(is_match).is_empty()
     })
     .await;
 }

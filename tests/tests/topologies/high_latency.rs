@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Proxy, Remote, Topology, at_rate, each_topology, poll_until, until_waited_for, within};
-
-use crate::support::LATE;
+use lock_tests::{
+    Fixture, Proxy, Remote, TIMEOUT, Topology, at_rate, each_topology, poll_until, until_waited_for, within,
+};
 
 const RTT: Duration = Duration::from_millis(40);
 
 /// Uses enough keys to reach every node of a cluster.
-async fn assert_calls_go_the_distance(locks: &LockManager, proxies: &[Proxy]) {
+async fn assert_calls_pass_proxies(locks: &LockManager, proxies: &[Proxy]) {
     for key in ('a'..='h').map(|letter| format!("far:{letter}")) {
         let start = Instant::now();
-        let guard = locks.lock(&*key).wait(LATE).acquire().await.unwrap();
+        let guard = locks.lock(&*key).wait(TIMEOUT).acquire().await.unwrap();
         guard.release().await.unwrap();
         assert!(start.elapsed() >= 2 * RTT, "{key}: {:?}", start.elapsed());
         assert!(proxies.iter().any(|proxy| proxy.requests_with(&key) > 0), "{key}");
@@ -25,7 +25,7 @@ async fn assert_calls_go_the_distance(locks: &LockManager, proxies: &[Proxy]) {
 #[tokio::test]
 async fn an_acquire_and_a_release_each_take_a_round_trip() {
     each_topology(RTT, async |fixture| {
-        assert_calls_go_the_distance(fixture.manager(), fixture.proxies()).await
+        assert_calls_pass_proxies(fixture.manager(), fixture.proxies()).await
     })
     .await;
 }
@@ -37,7 +37,7 @@ async fn the_new_master_is_as_far_away_as_the_old_one() {
     };
     let locks = LockManager::connect(&group.url()).await.unwrap();
     group.fail_over();
-    assert_calls_go_the_distance(&locks, group.proxies()).await;
+    assert_calls_pass_proxies(&locks, group.proxies()).await;
 }
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn a_thousand_calls_for_their_own_keys_all_run() {
             fixture
                 .manager()
                 .lock(format!("order:{order}"))
-                .wait(LATE)
+                .wait(TIMEOUT)
                 .run(async {})
         };
         let calls = at_rate(200, 1_000, call).await;
@@ -61,7 +61,13 @@ async fn a_thousand_calls_for_their_own_keys_all_run() {
 async fn a_call_gets_two_hundred_keys_of_a_cluster() {
     let fixture = Fixture::remote(Topology::Cluster, 2 * RTT).await;
     let keys = || (0..200).map(|seat| format!("seat:{seat}"));
-    let guard = fixture.manager().lock_all(keys()).wait(LATE).acquire().await.unwrap();
+    let guard = fixture
+        .manager()
+        .lock_all(keys())
+        .wait(TIMEOUT)
+        .acquire()
+        .await
+        .unwrap();
     let error = fixture
         .another_manager()
         .lock_all(["free", "seat:199"])
@@ -72,7 +78,7 @@ async fn a_call_gets_two_hundred_keys_of_a_cluster() {
     assert_eq!(error.key().unwrap().as_str(), "seat:199");
     let fence = guard.lease().fence();
     drop(guard);
-    let later = keys().map(|key| fixture.another_manager().lock(key).wait(LATE).acquire());
+    let later = keys().map(|key| fixture.another_manager().lock(key).wait(TIMEOUT).acquire());
     for later in try_join_all(later).await.unwrap() {
         assert!(later.lease().fence() > fence);
     }
@@ -89,12 +95,12 @@ async fn a_waiter_leaves_the_slots_behind_its_busy_key_alone() {
     let mut waiter = pin!(request.acquire());
     poll_until(&mut waiter, async {
         until_waited_for(others, busy).await;
-        others.lock(last).wait(LATE).run(async {}).await.unwrap();
+        others.lock(last).wait(TIMEOUT).run(async {}).await.unwrap();
         for _ in 0..10 {
             others.lock(last).run(async {}).await.unwrap();
         }
     })
     .await;
     drop(holder);
-    drop(within(LATE, "all three locks", waiter).await.unwrap());
+    drop(within(TIMEOUT, "all three locks", waiter).await.unwrap());
 }

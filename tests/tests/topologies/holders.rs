@@ -1,9 +1,9 @@
 //! `holders` where the locks are on several servers.
 
 use lock_runtime::{Holder, LockManager};
-use lock_tests::{ClusterGroup, RedlockGroup, SentinelGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, RedlockGroup, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LATE, SOON, manager, two_managers};
+use crate::support::{manager, two_managers};
 
 async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
     let (mut listed, mut found) = (locks.holders(prefix), Vec::new());
@@ -21,8 +21,8 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
     let guard = one.lock("order:42").name("ship").acquire().await.unwrap();
     let _other = one.lock("other").acquire().await.unwrap();
     let waiting = [two, three]
-        .map(|locks| spawn(async move { drop(locks.lock("order:42").wait(LATE).acquire().await.unwrap()) }));
-    eventually("two processes wait", LATE, async || {
+        .map(|locks| spawn(async move { drop(locks.lock("order:42").wait(TIMEOUT).acquire().await.unwrap()) }));
+    eventually("two processes wait", TIMEOUT, async || {
         let holders = holders(&operator, "order:").await;
         let [holder] = &holders[..] else {
             panic!("{holders:?}");
@@ -34,14 +34,14 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
         assert!(
             holder
                 .since()
-                .is_some_and(|since| since.elapsed().is_ok_and(|age| age < LATE))
+                .is_some_and(|since| since.elapsed().is_ok_and(|age| age < TIMEOUT))
         );
         holder.waiters() == 2
     })
     .await;
     guard.release().await.unwrap();
     for task in waiting {
-        within(LATE, "it gets the lock", task).await.unwrap();
+        within(TIMEOUT, "it gets the lock", task).await.unwrap();
     }
 }
 
@@ -85,7 +85,7 @@ async fn a_minority_of_redlock_servers_may_be_away_and_holds_no_lock() {
     let locks = manager(&group.url(), "one").await;
     let _guard = locks.lock("job").acquire().await.unwrap();
     group.members[1].cli(&["SET", "lock:minority", "x", "PX", "60000"]);
-    eventually("every member has the lock", LATE, async || {
+    eventually("every member has the lock", TIMEOUT, async || {
         group.with_key("lock:job").len() == 3
     })
     .await;

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{ClusterGroup, SentinelGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, SentinelGroup, TIMEOUT, eventually, spawn, within};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::support::{LATE, LONG, manager};
+use crate::support::{LONG, manager};
 
 /// What the workers and the callers have.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ impl Shop {
                     }
                 }
             };
-            assert_eq!(within(LATE * 2, "a job's end", end).await, JobOutcome::Done);
+            assert_eq!(within(TIMEOUT * 2, "a job's end", end).await, JobOutcome::Done);
         }
     }
 
@@ -114,7 +114,7 @@ async fn jobs_that_were_replicated_outlive_the_death_of_their_master() {
     let mut group = SentinelGroup::start();
     let shop = Shop::at(&group.url()).await;
     let tickets = shop.store("a", 5).await;
-    eventually("the replica has the calls", LATE, async || {
+    eventually("the replica has the calls", TIMEOUT, async || {
         let calls = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:jobs"]);
         calls.trim() == "5"
     })

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use lock_runtime::{Fence, LockError, LockManager, LockRequest};
-use lock_tests::{ClusterGroup, RedlockGroup, Replication, SentinelGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, RedlockGroup, Replication, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
 use tokio::task::JoinSet;
 
-use crate::support::{LATE, SOON, sharded, two_managers, works};
+use crate::support::{assert_acquires, sharded_server, two_managers};
 
 const ACCOUNTS: usize = 12;
 
@@ -18,7 +18,7 @@ fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
 }
 
 /// A call gets all locks or none, in any order of its keys, and one fencing token for all.
-async fn several_locks_are_taken_together([one, two]: &[LockManager; 2]) {
+async fn check_multi_key([one, two]: &[LockManager; 2]) {
     let is_free = async |account| two.inspect(format!("account:{account}")).await.unwrap().is_none();
     let mut fences = [Fence::from(0); ACCOUNTS];
     for round in 0..2 * ACCOUNTS {
@@ -29,14 +29,14 @@ async fn several_locks_are_taken_together([one, two]: &[LockManager; 2]) {
         assert!(guard.fence() > fences[from] && guard.fence() > fences[to]);
         for refused in [accounts(two, to, other), accounts(two, other, from)] {
             assert!(refused.try_acquire().await.unwrap().is_none());
-            eventually("the refused call holds nothing", LATE, async || is_free(other).await).await;
+            eventually("the refused call holds nothing", TIMEOUT, async || is_free(other).await).await;
         }
         let fence = guard.fence();
         guard.release().await.unwrap();
         for account in [from, to] {
             let next = two
                 .lock(format!("account:{account}"))
-                .wait(LATE)
+                .wait(TIMEOUT)
                 .acquire()
                 .await
                 .unwrap();
@@ -50,29 +50,29 @@ async fn several_locks_are_taken_together([one, two]: &[LockManager; 2]) {
         let locks = [one, two][number % 2].clone();
         let (from, to) = (number % ACCOUNTS, (number * 7 + 1) % ACCOUNTS);
         transfers.spawn(async move {
-            let transfer = accounts(&locks, from, to).wait(LATE).acquire().await.unwrap();
+            let transfer = accounts(&locks, from, to).wait(TIMEOUT).acquire().await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;
             transfer.release().await.unwrap();
         });
     }
-    within(LATE, "no call waits for ever", transfers.join_all()).await;
+    within(TIMEOUT, "no call waits for ever", transfers.join_all()).await;
 }
 
 /// Readers hold a lock together, and are renewed. A writer waits for them. Permits are counted.
-async fn a_lock_has_several_holders([one, two]: &[LockManager; 2]) {
+async fn check_shared_and_permits([one, two]: &[LockManager; 2]) {
     let ttl = Duration::from_secs(3);
     let readers = [
         one.lock("catalogue").shared().ttl(ttl).acquire().await.unwrap(),
         two.lock("catalogue").shared().ttl(ttl).acquire().await.unwrap(),
     ];
     assert_eq!(one.inspect("catalogue").await.unwrap().unwrap().shared_by(), 2);
-    let writer = spawn(two.lock("catalogue").wait(LATE).acquire());
+    let writer = spawn(two.lock("catalogue").wait(TIMEOUT).acquire());
     tokio::time::sleep(ttl + ttl / 4).await;
     assert!(!writer.is_finished() && readers.iter().all(|reader| reader.lease().is_held()));
     for reader in readers {
         reader.release().await.unwrap();
     }
-    drop(within(LATE, "the writer", writer).await.unwrap().unwrap());
+    drop(within(TIMEOUT, "the writer", writer).await.unwrap().unwrap());
     let export = || one.lock("export").permits(2);
     let _permits = [export().acquire().await.unwrap(), export().acquire().await.unwrap()];
     assert!(two.lock("export").permits(2).try_acquire().await.unwrap().is_none());
@@ -82,24 +82,24 @@ async fn a_lock_has_several_holders([one, two]: &[LockManager; 2]) {
 async fn behind_sentinels() {
     let group = SentinelGroup::start();
     let managers = two_managers(&group.url()).await;
-    several_locks_are_taken_together(&managers).await;
-    a_lock_has_several_holders(&managers).await;
+    check_multi_key(&managers).await;
+    check_shared_and_permits(&managers).await;
 }
 
 #[tokio::test]
 async fn in_a_cluster() {
     let cluster = ClusterGroup::start();
     let managers = two_managers(&cluster.url()).await;
-    several_locks_are_taken_together(&managers).await;
-    a_lock_has_several_holders(&managers).await;
+    check_multi_key(&managers).await;
+    check_shared_and_permits(&managers).await;
 }
 
 #[tokio::test]
 async fn in_a_cluster_behind_one_address() {
-    let server = sharded();
+    let server = sharded_server();
     let managers = two_managers(&server.url()).await;
-    several_locks_are_taken_together(&managers).await;
-    a_lock_has_several_holders(&managers).await;
+    check_multi_key(&managers).await;
+    check_shared_and_permits(&managers).await;
 }
 
 #[tokio::test]
@@ -110,8 +110,8 @@ async fn with_leases_that_replicas_confirm() {
         builder.connect().await.unwrap()
     };
     let managers = [manager().await, manager().await];
-    several_locks_are_taken_together(&managers).await;
-    a_lock_has_several_holders(&managers).await;
+    check_multi_key(&managers).await;
+    check_shared_and_permits(&managers).await;
     let _reader = managers[0].lock("confirmed").shared().acquire().await.unwrap();
     assert!(replication.replicas[0].exists("lock:confirmed"));
 }
@@ -120,7 +120,7 @@ async fn with_leases_that_replicas_confirm() {
 async fn on_redlock_servers_several_locks_are_taken_and_the_rest_is_refused_with_the_reason() {
     let group = RedlockGroup::start(3);
     let managers = two_managers(&group.url()).await;
-    several_locks_are_taken_together(&managers).await;
+    check_multi_key(&managers).await;
     let [one, _] = &managers;
     for request in [one.lock("job").shared(), one.lock("job").permits(2)] {
         let refused = within(SOON, "an error at once", request.acquire()).await.unwrap_err();
@@ -131,5 +131,5 @@ async fn on_redlock_servers_several_locks_are_taken_and_the_rest_is_refused_with
     let refused = within(SOON, "an error at once", once).await.unwrap_err();
     assert!(refused.to_string().contains("`once`"), "{refused}");
     assert!(matches!(refused, LockError::Unsupported { .. }));
-    works(one, "job").await;
+    assert_acquires(one, "job").await;
 }

@@ -4,10 +4,10 @@
 use std::slice::from_ref;
 
 use lock_runtime::{Fence, LockManager, LockRequest};
-use lock_tests::{ClusterGroup, Proxy, RedisServer, RedlockGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, Proxy, RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
-use crate::support::{LATE, full, manager};
+use crate::support::{manager, redis_key};
 
 /// Far ahead of all clocks, in ms since 1970, so that only the counters decide.
 const FUTURE: u64 = 4_000_000_000_000;
@@ -19,15 +19,17 @@ async fn behind_proxies(group: &RedlockGroup, owner: &str) -> (LockManager, Vec<
     let locks = manager(&format!("redlock://{}", addresses.join(",")), owner).await;
     // Connects and loads the scripts, so that each later step is one request.
     for _ in 0..2 {
-        turn(locks.lock_all(["warm", "up"])).await.unwrap();
+        acquire_and_release(locks.lock_all(["warm", "up"])).await.unwrap();
     }
     (locks, proxies)
 }
 
 /// Acquires and releases in a task, and returns the fencing token.
-fn turn(request: LockRequest) -> JoinHandle<Fence> {
+fn acquire_and_release(request: LockRequest) -> JoinHandle<Fence> {
     spawn(async move {
-        let guard = within(LATE, "a turn", request.wait(LATE).acquire()).await.unwrap();
+        let guard = within(TIMEOUT, "a turn", request.wait(TIMEOUT).acquire())
+            .await
+            .unwrap();
         let fence = guard.fence();
         // Fails if the lock was lost, which some tests intend.
         drop(guard.release().await);
@@ -44,7 +46,7 @@ fn set_counters_ahead(group: &RedlockGroup) {
 
 fn freeze_before_the(number: usize, key: &str, proxies: &[Proxy]) {
     for proxy in proxies {
-        proxy.freeze_before_the(number, &full(key));
+        proxy.freeze_before_the(number, &redis_key(key));
     }
 }
 
@@ -57,7 +59,7 @@ fn delay_last_vote(group: &RedlockGroup, proxies: &[Proxy], number: usize, key: 
 }
 
 async fn until_frozen(proxies: &[Proxy]) {
-    eventually("the request is sent", LATE, async || {
+    eventually("the request is sent", TIMEOUT, async || {
         proxies.iter().all(Proxy::is_frozen)
     })
     .await;
@@ -65,8 +67,8 @@ async fn until_frozen(proxies: &[Proxy]) {
 
 async fn lose(key: &str, servers: &[RedisServer]) {
     for server in servers {
-        eventually("the lock is lost", LATE, async || {
-            server.cli(&["DEL", &full(key)]) == "1"
+        eventually("the lock is lost", TIMEOUT, async || {
+            server.cli(&["DEL", &redis_key(key)]) == "1"
         })
         .await;
     }
@@ -79,15 +81,15 @@ async fn on_redlock_a_lost_key_is_not_held_with_the_token_of_the_next_key() {
     let (two, to_two) = behind_proxies(&group, "two").await;
     set_counters_ahead(&group);
     freeze_before_the(1, "second", &to_one);
-    let both = turn(one.lock_all(["first", "second"]));
+    let both = acquire_and_release(one.lock_all(["first", "second"]));
     until_frozen(&to_one).await;
     lose("first", &group.members).await;
     // Both calls now choose the token after the one that was issued for the lost lock.
     freeze_before_the(2, "first", &to_two);
-    let single = turn(two.lock("first"));
+    let single = acquire_and_release(two.lock("first"));
     until_frozen(&to_two).await;
     to_one.iter().for_each(Proxy::thaw);
-    eventually("the second key has its token", LATE, async || {
+    eventually("the second key has its token", TIMEOUT, async || {
         let counter = group.members[0].get("lock:distributed-lock:fence").unwrap();
         counter.parse::<u64>().unwrap() > FUTURE * 1_000 + 1
     })
@@ -102,10 +104,10 @@ async fn on_redlock_a_late_vote_does_not_confirm_a_token_that_its_server_has_iss
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
     delay_last_vote(&group, &proxies, 2, "job");
-    let slow = turn(one.lock("job"));
+    let slow = acquire_and_release(one.lock("job"));
     until_frozen(&proxies).await;
     lose("job", &group.members[..1]).await;
-    let quick = turn(two.lock("job")).await.unwrap();
+    let quick = acquire_and_release(two.lock("job")).await.unwrap();
     // The slow call now has the lock on the last two servers, but has not heard the last one's vote.
     proxies.iter().for_each(Proxy::thaw);
     let slow = slow.await.unwrap();
@@ -121,7 +123,7 @@ async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after
     let call = spawn(async move { one.lock("job").try_acquire().await });
     until_frozen(&proxies).await;
     // Raises the counters, so that the last server cannot confirm the call's token.
-    turn(two.lock("other")).await.unwrap();
+    acquire_and_release(two.lock("other")).await.unwrap();
     proxies[1..].iter().for_each(Proxy::thaw);
     assert!(call.await.unwrap().unwrap().is_some());
 }
@@ -132,14 +134,14 @@ async fn on_redlock_a_late_vote_confirms_the_token_of_a_multi_key_call() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     delay_last_vote(&group, &proxies, 3, "first");
-    let call = turn(one.lock_all(["first", "second"]));
+    let call = acquire_and_release(one.lock_all(["first", "second"]));
     until_frozen(&proxies).await;
     let counter = group.members[1].get("lock:distributed-lock:fence").unwrap();
     let token: u64 = counter.parse().unwrap();
     // The last server replies first, so that the call never waits for it after a majority has.
     proxies[2].thaw();
-    eventually("the last server has voted", LATE, async || {
-        group.members[2].exists(&full("second"))
+    eventually("the last server has voted", TIMEOUT, async || {
+        group.members[2].exists(&redis_key("second"))
     })
     .await;
     proxies[1].thaw();
@@ -173,10 +175,10 @@ async fn in_a_cluster_a_lost_key_is_not_held_with_the_token_of_another_slot() {
         manager(&cluster.url(), "two").await,
     );
     let mut nodes = [0, 1];
-    let key_on = |node| cluster.key_on(node, &full("account:"));
+    let key_on = |node| cluster.key_on(node, &redis_key("account:"));
     nodes.sort_by_key(|node| cluster.slot_of(&key_on(*node)));
-    let keys = nodes.map(|node| key_on(node).replacen(&full(""), "", 1));
-    turn(one.lock_all(keys.clone())).await.unwrap();
+    let keys = nodes.map(|node| key_on(node).replacen(&redis_key(""), "", 1));
+    acquire_and_release(one.lock_all(keys.clone())).await.unwrap();
     // The first slot's second token equals the second slot's first token.
     for (node, sequence) in nodes.into_iter().zip([1, 2]) {
         let node = cluster.node(node);
@@ -184,9 +186,9 @@ async fn in_a_cluster_a_lost_key_is_not_held_with_the_token_of_another_slot() {
         node.cli(&["XADD", &stream, &format!("{FUTURE}-{sequence}"), "f", ""]);
     }
     cluster.pause(nodes[1]);
-    let both = turn(one.lock_all(keys.clone()));
+    let both = acquire_and_release(one.lock_all(keys.clone()));
     lose(&keys[0], from_ref(cluster.node(nodes[0]))).await;
-    let single = turn(two.lock(keys[0].clone())).await.unwrap();
+    let single = acquire_and_release(two.lock(keys[0].clone())).await.unwrap();
     cluster.resume(nodes[1]);
     let both = both.await.unwrap();
     assert!(both > single, "{both} after {single}");

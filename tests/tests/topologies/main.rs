@@ -1,7 +1,7 @@
 //! Locks on several servers (Redlock, Sentinel, Cluster, replicas), and the checks when a manager
 //! connects.
 //!
-//! Numbers are the documented limits: "within 5 s" is 5 s here. "Soon" is [`support::SOON`], which
+//! Numbers are the documented limits: "within 5 s" is 5 s here. "Soon" is [`lock_tests::SOON`], which
 //! leaves room for a loaded machine and is below every ttl that it is compared with.
 
 #![allow(

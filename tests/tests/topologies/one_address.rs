@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{ClusterGroup, eventually, until_renewed, within};
+use lock_tests::{ClusterGroup, TIMEOUT, eventually, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, manager, sharded, two_managers, until_subscribed, waiting, works};
+use crate::support::{
+    CALL_LIMIT, LONG, assert_acquires, manager, sharded_server, start_waiter, two_managers, until_subscribed,
+};
 
 #[tokio::test]
 async fn a_lock_is_held_and_released_and_its_fences_grow() {
-    let server = sharded();
+    let server = sharded_server();
     let managers = two_managers(&server.url()).await;
     for key in ["job", "order:1", "{shop}:7", "{}"] {
         let mut last = 0;
         for manager in managers.iter().cycle().take(4) {
-            let guard = within(ANSWER, key, manager.lock(key).acquire()).await.unwrap();
+            let guard = within(CALL_LIMIT, key, manager.lock(key).acquire()).await.unwrap();
             assert!(guard.fence().get() > last);
             last = guard.fence().get();
             assert!(manager.inspect(key).await.unwrap().is_some());
@@ -28,20 +30,20 @@ async fn a_lock_is_held_and_released_and_its_fences_grow() {
 
 #[tokio::test]
 async fn a_waiter_is_notified_of_the_release() {
-    let server = sharded();
+    let server = sharded_server();
     let [one, two] = two_managers(&server.url()).await;
     let guard = one.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiter = waiting(&two, "job");
+    let waiter = start_waiter(&two, "job");
     until_subscribed(&[&server], "job", 1).await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
-    let waiter = waiting(&one, "job");
-    assert!(within(ANSWER, "the next", waiter).await.unwrap().is_ok());
+    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
+    let waiter = start_waiter(&one, "job");
+    assert!(within(CALL_LIMIT, "the next", waiter).await.unwrap().is_ok());
 }
 
 #[tokio::test]
 async fn locks_of_many_slots_are_renewed_together() {
-    let server = sharded();
+    let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
     let mut guards = Vec::new();
     for number in 0..100 {
@@ -57,21 +59,21 @@ async fn locks_of_many_slots_are_renewed_together() {
 
 #[tokio::test]
 async fn an_operator_ends_a_hold() {
-    let server = sharded();
+    let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
     let _guard = manager.lock("job").acquire().await.unwrap();
     assert!(manager.force_release("job").await.unwrap());
-    works(&manager, "job").await;
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn locks_in_one_slot_share_a_helper_key() {
-    let server = sharded();
+    let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
     for number in 0..100 {
-        works(&manager, &format!("{{shop}}:{number}")).await;
+        assert_acquires(&manager, &format!("{{shop}}:{number}")).await;
     }
-    eventually("one key is left", LATE, async || server.keys().len() == 1).await;
+    eventually("one key is left", TIMEOUT, async || server.keys().len() == 1).await;
 }
 
 /// Half of what is locked would be elsewhere: that is known at the start, whichever node it is.
@@ -79,7 +81,7 @@ async fn locks_in_one_slot_share_a_helper_key() {
 async fn one_node_of_several_is_refused_with_the_url_to_write() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        let error = within(ANSWER, "connect", LockManager::connect(node.url()))
+        let error = within(CALL_LIMIT, "connect", LockManager::connect(node.url()))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("redis+cluster://"), "{error}");

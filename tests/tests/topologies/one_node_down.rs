@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::Traces;
-use lock_tests::{ClusterGroup, Proxy, RedlockGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, Proxy, RedlockGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LATE, LONG, full, manager, works, works_again};
+use crate::support::{LONG, acquire_when_available, assert_acquires, manager, redis_key};
 
 #[distributed_lock(key = "sweep:<round>", on_conflict = "skip", manager = locks)]
 async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError> {
@@ -24,7 +24,7 @@ async fn of_two_replicas_that_split_the_live_redlock_servers_one_runs_and_both_n
             .collect();
         let urls = proxies.iter().map(Proxy::url).chain([group.members[2].url()]);
         let locks = LockManager::builder().redlock(urls).connect().await.unwrap();
-        works_again(&locks, "warm-up").await.release().await.unwrap();
+        acquire_when_available(&locks, "warm-up").await.release().await.unwrap();
         (proxies, locks)
     };
     let replicas = [replica(0).await, replica(1).await];
@@ -50,20 +50,20 @@ async fn a_lease_is_restored_on_the_redlock_server_that_replies_last() {
         .await
         .unwrap();
     let is_everywhere = async || group.with_key("lock:job").len() == 3;
-    eventually("all votes", LATE, is_everywhere).await;
+    eventually("all votes", TIMEOUT, is_everywhere).await;
     group.members[1].cli(&["DEL", "lock:job"]);
-    eventually("the key is restored", LATE, is_everywhere).await;
+    eventually("the key is restored", TIMEOUT, is_everywhere).await;
 }
 
 #[tokio::test]
 async fn a_split_vote_does_not_wait_long_for_a_redlock_server_that_is_known_to_hang() {
     let (group, traces) = (RedlockGroup::behind_proxies(3), Traces::of_process());
     let locks = manager(&group.url(), "one").await;
-    works_again(&locks, "warm-up").await.release().await.unwrap();
+    acquire_when_available(&locks, "warm-up").await.release().await.unwrap();
     group.proxy(2).freeze();
     let hanging = format!("127.0.0.1:{}", group.proxy(2).port());
-    eventually("the warning", LATE, async || {
-        works(&locks, "warm-up").await;
+    eventually("the warning", TIMEOUT, async || {
+        assert_acquires(&locks, "warm-up").await;
         !traces.events(|event| event.fields.get("server") == hanging).is_empty()
     })
     .await;
@@ -99,11 +99,12 @@ async fn a_cluster_node_that_is_gone_or_hangs_costs_no_lease_on_the_others() {
             cluster.proxy(2).cut();
         }
         let on_third = cluster.node(2).keys();
-        let is_affected = |guard: &&lock_runtime::LockGuard| on_third.contains(&full(guard.lease().key().as_str()));
+        let is_affected =
+            |guard: &&lock_runtime::LockGuard| on_third.contains(&redis_key(guard.lease().key().as_str()));
         let (affected, healthy): (Vec<_>, Vec<_>) = guards.iter().partition(is_affected);
         assert!(affected.len() > 10 && healthy.len() > 40);
         within(
-            LATE,
+            TIMEOUT,
             "the losses",
             join_all(affected.iter().map(|guard| guard.lease().lost())),
         )
@@ -120,10 +121,10 @@ async fn a_call_for_two_keys_frees_the_one_while_the_node_of_the_other_hangs() {
     let cluster = ClusterGroup::behind_proxies();
     let locks = manager(&cluster.url(), "one").await;
     let [live, dead] = [0, 2].map(|node| cluster.key_on(node, "lock:job").replacen("lock:", "", 1));
-    works(&locks, &dead).await;
+    assert_acquires(&locks, &dead).await;
     cluster.proxy(2).freeze();
     let _call = spawn(locks.lock_all([&live, &dead]).ttl(LONG).wait(LONG).acquire());
-    let is_held = || cluster.node(0).exists(&full(&live));
-    eventually("the call takes the key", LATE, async || is_held()).await;
+    let is_held = || cluster.node(0).exists(&redis_key(&live));
+    eventually("the call takes the key", TIMEOUT, async || is_held()).await;
     eventually("the call frees it", Duration::from_secs(3), async || !is_held()).await;
 }

@@ -5,52 +5,52 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, Replication, SentinelGroup, until_renewed, within};
 
-use crate::collector::{self, a_warning};
-use crate::support::{ANSWER, LONG, until_subscribed, waiting};
+use crate::collector::{self, until_warning};
+use crate::support::{CALL_LIMIT, LONG, start_waiter, until_subscribed};
 
 /// The commands that locks need, wherever they are.
 const LOCKS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PEXPIRE", "XADD"];
 /// The commands that wake-ups need.
 const WAKE_UPS: [&str; 3] = ["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
 /// The commands that it takes to be served in turn.
-const LINE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
+const WAIT_QUEUE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
 const PATTERNS: [&str; 2] = ["~lock:*", "&lock:*"];
 
 const USER: &str = "locker";
 const CREDENTIALS: &str = "locker:correct-horse@";
 
 /// The user with these commands besides those of every topology.
-fn user(server: &RedisServer, commands: &[&str]) {
-    let commands = LOCKS.iter().chain(&WAKE_UPS).chain(&LINE).chain(commands);
+fn create_user(server: &RedisServer, commands: &[&str]) {
+    let commands = LOCKS.iter().chain(&WAKE_UPS).chain(&WAIT_QUEUE).chain(commands);
     let mut rules: Vec<String> = commands.map(|command| format!("+{command}")).collect();
     rules.extend(PATTERNS.map(str::to_owned));
     server.user(USER, "correct-horse", &rules);
 }
 
 /// All that a manager does: acquire, renew, wait, be woken, release.
-async fn may_do_all(url: &str, servers: &[&RedisServer]) {
+async fn assert_lifecycle_at(url: &str, servers: &[&RedisServer]) {
     let connect = async || {
         let builder = LockManager::builder().url(url).default_ttl(LONG);
-        within(ANSWER, "connect", builder.connect()).await.unwrap()
+        within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
     };
-    all_that_is_done(connect().await, connect().await, servers).await;
+    assert_lifecycle(connect().await, connect().await, servers).await;
 }
 
-async fn all_that_is_done(one: LockManager, two: LockManager, servers: &[&RedisServer]) {
+async fn assert_lifecycle(one: LockManager, two: LockManager, servers: &[&RedisServer]) {
     let request = one.lock("job").renew_every(Duration::from_millis(200));
     let guard = request.acquire().await.unwrap();
     until_renewed(guard.lease()).await;
-    let waiter = waiting(&two, "job");
+    let waiter = start_waiter(&two, "job");
     until_subscribed(servers, "job", 1).await;
     guard.release().await.unwrap();
-    let guard = within(ANSWER, "the waiter", waiter).await.unwrap().unwrap();
+    let guard = within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap();
     assert!(one.inspect("job").await.unwrap().is_some());
     guard.release().await.unwrap();
 }
 
 /// The commands that were tried and are forbidden, other than those that only make the start-up
 /// checks better.
-fn nothing_needed_was_denied(server: &RedisServer) {
+fn assert_nothing_denied(server: &RedisServer) {
     let log = server.cli(&["ACL", "LOG"]);
     let mut lines = log.lines();
     let mut denied = Vec::new();
@@ -66,16 +66,16 @@ fn nothing_needed_was_denied(server: &RedisServer) {
 #[tokio::test]
 async fn one_server_needs_the_commands_of_the_locks_and_nothing_else() {
     let server = RedisServer::start();
-    user(&server, &[]);
-    may_do_all(&server.url_with(CREDENTIALS, ""), &[&server]).await;
-    nothing_needed_was_denied(&server);
+    create_user(&server, &[]);
+    assert_lifecycle_at(&server.url_with(CREDENTIALS, ""), &[&server]).await;
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]
 async fn a_missing_permission_is_named() {
     for missing in LOCKS {
         let server = RedisServer::start();
-        let all = LOCKS.iter().chain(&WAKE_UPS).chain(&LINE);
+        let all = LOCKS.iter().chain(&WAKE_UPS).chain(&WAIT_QUEUE);
         let commands = all.filter(|command| **command != missing);
         let mut rules: Vec<_> = commands.map(|command| format!("+{command}")).collect();
         rules.extend(PATTERNS.map(str::to_owned));
@@ -98,7 +98,7 @@ async fn first_error(url: &str) -> Option<LockError> {
         let guard = manager.lock("other").hold_at_least(LONG).acquire().await?;
         guard.release().await
     };
-    within(ANSWER * 4, "all of it", used()).await.err()
+    within(CALL_LIMIT * 4, "all of it", used()).await.err()
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn the_keys_that_a_user_may_not_touch_are_an_error_about_permissions() {
     rules.push("~other:*".to_owned());
     server.user(USER, "correct-horse", &rules);
     let url = server.url_with(CREDENTIALS, "");
-    let error = match within(ANSWER, "connect", LockManager::connect(&url)).await {
+    let error = match within(CALL_LIMIT, "connect", LockManager::connect(&url)).await {
         Err(error) => error,
         Ok(manager) => manager.lock("job").try_acquire().await.unwrap_err(),
     };
@@ -124,44 +124,44 @@ async fn the_keys_that_a_user_may_not_touch_are_an_error_about_permissions() {
 async fn replicas_need_wait() {
     let replication = Replication::start(1);
     let connect = async |extra: &[&str]| {
-        user(&replication.master, extra);
+        create_user(&replication.master, extra);
         let url = replication.master.url_with(CREDENTIALS, "");
         let builder = LockManager::builder().url(url).default_ttl(LONG).min_replicas(1);
-        within(ANSWER, "connect", builder.connect()).await
+        within(CALL_LIMIT, "connect", builder.connect()).await
     };
     let (one, two) = (connect(&["WAIT"]).await.unwrap(), connect(&["WAIT"]).await.unwrap());
-    all_that_is_done(one, two, &[&replication.master]).await;
-    nothing_needed_was_denied(&replication.master);
+    assert_lifecycle(one, two, &[&replication.master]).await;
+    assert_nothing_denied(&replication.master);
     let error = match connect(&[]).await {
         Err(error) => error,
         Ok(manager) => manager.lock("job").try_acquire().await.unwrap_err(),
     };
     assert!(error.is_unavailable(), "{error:?}");
     assert!(error.to_string().contains("WAIT"), "{error}");
-    lock_tests::server::until_gone(&replication.master, "lock:job", ANSWER);
+    lock_tests::server::until_gone(&replication.master, "lock:job", CALL_LIMIT);
 }
 
 #[tokio::test]
 async fn a_master_behind_sentinels_needs_role() {
     let group = SentinelGroup::start();
     for server in &group.servers {
-        user(server, &["ROLE"]);
+        create_user(server, &["ROLE"]);
     }
     let url = group.url_with(CREDENTIALS, "/mymaster");
-    may_do_all(&url, &[&group.servers[0]]).await;
-    nothing_needed_was_denied(&group.servers[0]);
+    assert_lifecycle_at(&url, &[&group.servers[0]]).await;
+    assert_nothing_denied(&group.servers[0]);
 }
 
 #[tokio::test]
 async fn a_cluster_needs_the_map_of_its_slots() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        user(node, &["CLUSTER|SLOTS", "ASKING"]);
+        create_user(node, &["CLUSTER|SLOTS", "ASKING"]);
     }
     let nodes: Vec<_> = cluster.nodes().iter().collect();
-    may_do_all(&cluster.url_with(CREDENTIALS, ""), &nodes).await;
+    assert_lifecycle_at(&cluster.url_with(CREDENTIALS, ""), &nodes).await;
     for node in nodes {
-        nothing_needed_was_denied(node);
+        assert_nothing_denied(node);
     }
 }
 
@@ -169,10 +169,12 @@ async fn a_cluster_needs_the_map_of_its_slots() {
 async fn a_cluster_user_who_may_not_read_the_slots_gets_an_error_that_says_so() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        user(node, &[]);
+        create_user(node, &[]);
     }
     let url = cluster.url_with(CREDENTIALS, "");
-    let error = within(ANSWER, "connect", LockManager::connect(url)).await.unwrap_err();
+    let error = within(CALL_LIMIT, "connect", LockManager::connect(url))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("CLUSTER"), "{error}");
 }
 
@@ -180,13 +182,13 @@ async fn a_cluster_user_who_may_not_read_the_slots_gets_an_error_that_says_so() 
 async fn the_members_of_a_redlock_group_need_info() {
     let group = RedlockGroup::start(3);
     for member in &group.members {
-        user(member, &["INFO", "PUBSUB|NUMSUB"]);
+        create_user(member, &["INFO", "PUBSUB|NUMSUB"]);
     }
     let url = group.url().replace("redlock://", &format!("redlock://{CREDENTIALS}"));
     let members: Vec<_> = group.members.iter().collect();
-    may_do_all(&url, &members).await;
+    assert_lifecycle_at(&url, &members).await;
     for member in members {
-        nothing_needed_was_denied(member);
+        assert_nothing_denied(member);
     }
 }
 
@@ -195,14 +197,14 @@ async fn a_redlock_user_without_info_is_refused_or_warned_about() {
     collector::install();
     let group = RedlockGroup::start(3);
     for member in &group.members {
-        user(member, &[]);
+        create_user(member, &[]);
     }
     let url = group.url().replace("redlock://", &format!("redlock://{CREDENTIALS}"));
-    match within(ANSWER, "connect", LockManager::connect(url)).await {
+    match within(CALL_LIMIT, "connect", LockManager::connect(url)).await {
         Err(error) => assert!(error.to_string().contains("INFO"), "{error}"),
         Ok(_) => {
             let port = group.members[0].port().to_string();
-            a_warning("INFO", |text| text.contains("INFO") && text.contains(&port)).await;
+            until_warning("INFO", |text| text.contains("INFO") && text.contains(&port)).await;
         }
     }
 }

@@ -9,7 +9,7 @@ use lock_runtime::LockManager;
 use lock_tests::{RedisServer, within};
 use redis::{Parser, Value};
 
-use crate::support::{ANSWER, manager, works};
+use crate::support::{CALL_LIMIT, assert_acquires, manager};
 
 /// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It
 /// closes the connection at the `unknown` commands, as twemproxy does.
@@ -63,7 +63,7 @@ fn encode(reply: &Value) -> String {
 }
 
 async fn refusal(url: String) -> String {
-    within(ANSWER, "connect", LockManager::connect(url))
+    within(CALL_LIMIT, "connect", LockManager::connect(url))
         .await
         .unwrap_err()
         .to_string()
@@ -74,7 +74,7 @@ async fn a_proxy_before_one_server_works_and_no_probe_is_left() {
     let servers = [RedisServer::start()];
     let locks = manager(&routing(&servers, &[]), "one").await;
     assert_eq!(servers[0].keys(), [""; 0]);
-    works(&locks, "job").await;
+    assert_acquires(&locks, "job").await;
 }
 
 #[tokio::test]

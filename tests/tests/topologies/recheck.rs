@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually, spawn, within};
+use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LATE, LONG, SOON, manager, until_subscribed};
+use crate::support::{LONG, manager, until_subscribed};
 
 /// The longest pause between two looks by default, half a second, and room for a loaded machine.
 const RECHECK: Duration = Duration::from_secs(3);
@@ -30,9 +30,9 @@ async fn is_found_free(url: &str, servers: &[&RedisServer], listeners: usize) {
     let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
     until_subscribed(servers, "job", listeners).await;
     // By itself, long after the last subscription was a reason to look.
-    let (before, looks) = (scripts(servers), 8 * listeners);
-    eventually("it looks again and again", LATE, async || {
-        scripts(servers) >= before + looks
+    let (before, rechecks) = (scripts(servers), 8 * listeners);
+    eventually("it looks again and again", TIMEOUT, async || {
+        scripts(servers) >= before + rechecks
     })
     .await;
     for server in servers {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{RedlockGroup, eventually, within};
+use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, within};
 
 use crate::support::{
-    ANSWER, LATE, LONG, SOON, conflicts, full, locks, manager, two_managers, unavailable, until_no_lock_is_left,
-    until_subscribed, waiting, works,
+    CALL_LIMIT, LONG, assert_acquires, assert_conflict, assert_unavailable, lock_keys, manager, redis_key,
+    start_waiter, two_managers, until_no_lock_is_left, until_subscribed,
 };
 
 #[tokio::test]
@@ -15,8 +15,8 @@ async fn a_lock_is_on_every_member_with_its_ttl_and_its_owner() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "api-1").await;
     let guard = manager.lock("job").acquire().await.unwrap();
-    eventually("all members have the key", LATE, async || {
-        group.with_key(&full("job")).len() == 3
+    eventually("all members have the key", TIMEOUT, async || {
+        group.with_key(&redis_key("job")).len() == 3
     })
     .await;
     let values: Vec<_> = group.members.iter().map(|member| member.get("lock:job")).collect();
@@ -43,9 +43,9 @@ async fn two_managers_exclude_each_other() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let guard = one.lock("job").acquire().await.unwrap();
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
     guard.release().await.unwrap();
-    works(&two, "job").await;
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn the_builder_s_form_takes_urls_of_any_kind_of_server() {
     let one = LockManager::builder().redlock(urls).connect().await.unwrap();
     let two = manager(&group.url(), "two").await;
     let _guard = one.lock("job").acquire().await.unwrap();
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn the_url_names_the_database_of_all_members() {
     let group = RedlockGroup::start(3);
     let manager = manager(&format!("{}/2", group.url()), "one").await;
     let _guard = manager.lock("job").acquire().await.unwrap();
-    assert!(group.members.iter().all(|member| locks(member).is_empty()));
+    assert!(group.members.iter().all(|member| lock_keys(member).is_empty()));
 }
 
 #[tokio::test]
@@ -74,10 +74,10 @@ async fn with_a_minority_dead_locks_come_and_go_quickly() {
     group.members[1].kill();
     group.members[3].kill();
     for round in 0..5 {
-        works(&one, &format!("job:{round}")).await;
+        assert_acquires(&one, &format!("job:{round}")).await;
     }
     let _guard = one.lock("job").acquire().await.unwrap();
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
@@ -87,21 +87,21 @@ async fn with_a_minority_hung_locks_come_and_go_quickly() {
     group.members[0].pause();
     group.members[4].pause();
     for round in 0..5 {
-        works(&one, &format!("job:{round}")).await;
+        assert_acquires(&one, &format!("job:{round}")).await;
     }
     let _guard = one.lock("job").acquire().await.unwrap();
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
 async fn a_server_that_hangs_costs_a_short_lease_a_tenth_of_its_ttl() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
-    works(&manager, "warm-up").await;
+    assert_acquires(&manager, "warm-up").await;
     // Its vote would decide.
     group.proxy(2).freeze();
     group.members[1].cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    let request = manager.lock("job").ttl(Duration::from_millis(500)).wait(ANSWER);
+    let request = manager.lock("job").ttl(Duration::from_millis(500)).wait(CALL_LIMIT);
     assert!(request.acquire().await.unwrap_err().is_unavailable());
     // An attempt and its taking back for each. With a second for each there would be time for five.
     let requests = group.proxy(0).requests_with("lock:job");
@@ -114,7 +114,7 @@ async fn without_a_living_majority_it_is_unavailable() {
     let manager = manager(&group.url(), "one").await;
     group.members[0].kill();
     group.members[1].kill();
-    unavailable(&manager, "job").await;
+    assert_unavailable(&manager, "job").await;
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn without_an_answering_majority_it_is_unavailable() {
     let manager = manager(&group.url(), "one").await;
     group.members[0].pause();
     group.members[1].pause();
-    unavailable(&manager, "job").await;
+    assert_unavailable(&manager, "job").await;
     let wait = Duration::from_secs(1);
     let waiting = manager.lock("another").wait(wait).acquire();
     let error = within(wait + Duration::from_secs(1), "a short wait", waiting)
@@ -140,7 +140,7 @@ async fn a_reply_of_a_minority_is_no_conflict() {
     for member in 0..3 {
         group.members[member].kill();
     }
-    unavailable(&two, "job").await;
+    assert_unavailable(&two, "job").await;
 }
 
 #[tokio::test]
@@ -150,8 +150,8 @@ async fn a_refused_attempt_leaves_no_keys() {
     for member in 0..2 {
         group.members[member].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
     }
-    conflicts(&manager, "job").await;
-    eventually("the third member was freed", LATE, async || {
+    assert_conflict(&manager, "job").await;
+    eventually("the third member was freed", TIMEOUT, async || {
         group.with_key("lock:job") == [0, 1]
     })
     .await;
@@ -165,7 +165,7 @@ async fn a_failed_attempt_leaves_no_keys() {
     for member in 0..2 {
         group.members[member].cli(&["CONFIG", "SET", "maxmemory", "1"]);
     }
-    unavailable(&manager, "job").await;
+    assert_unavailable(&manager, "job").await;
     until_no_lock_is_left(&group.members).await;
 }
 
@@ -176,7 +176,7 @@ async fn a_foreign_key_on_a_minority_does_not_stand_in_the_way() {
     group.members[2].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
     let guard = manager.lock("job").acquire().await.unwrap();
     guard.release().await.unwrap();
-    eventually("only the foreign key is left", LATE, async || {
+    eventually("only the foreign key is left", TIMEOUT, async || {
         group.with_key("lock:job") == [2]
     })
     .await;
@@ -200,11 +200,11 @@ async fn a_release_wakes_a_waiter() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = waiting(&two, "job");
+    let waiter = start_waiter(&two, "job");
     let members: Vec<_> = group.members.iter().collect();
     until_subscribed(&members, "job", 2).await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
+    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -213,10 +213,10 @@ async fn a_release_wakes_a_waiter_while_a_minority_is_dead() {
     let [one, two] = two_managers(&group.url()).await;
     group.members[0].kill();
     let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = waiting(&two, "job");
+    let waiter = start_waiter(&two, "job");
     until_subscribed(&[&group.members[1], &group.members[2]], "job", 1).await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
+    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -228,7 +228,7 @@ async fn an_operator_sees_the_holder_and_can_free_the_lock() {
     assert_eq!(holder.owner(), "one");
     assert!(two.force_release("job").await.unwrap());
     assert!(two.inspect("job").await.unwrap().is_none());
-    works(&two, "job").await;
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use lock_tests::{RedlockGroup, eventually, eventually_blocking, spawn, within};
+use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within};
 use tokio::runtime::Builder;
 
 use crate::redlock_fan_out::connect;
-use crate::support::{LATE, LONG, SOON, until_no_lock_is_left};
+use crate::support::{LONG, until_no_lock_is_left};
 
 #[tokio::test]
 async fn calls_use_the_other_members_while_a_member_is_out_of_reach() {
@@ -28,7 +28,7 @@ async fn calls_use_the_other_members_while_a_member_is_out_of_reach() {
     let often = Duration::from_millis(100);
     let request = manager.lock("another").ttl(LONG).renew_every(often);
     let guard = request.acquire().await.unwrap();
-    eventually("every member has it", LATE, async || {
+    eventually("every member has it", TIMEOUT, async || {
         group.with_key("lock:another").len() == 3
     })
     .await;
@@ -58,7 +58,7 @@ async fn a_release_follows_its_acquire_on_every_member() {
     for one in all.collect::<Vec<_>>() {
         within(SOON, "acquire and release", one).await.unwrap();
     }
-    manager.shutdown(LATE).await;
+    manager.shutdown(TIMEOUT).await;
     until_no_lock_is_left(&group.members).await;
 }
 
@@ -69,11 +69,11 @@ async fn a_request_that_arrives_after_the_release_leaves_no_key() {
     group.proxy(1).freeze();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let sent = async || group.proxy(1).requests_with("lock:job") > 0;
-    eventually("the third member's request is under way", LATE, sent).await;
+    eventually("the third member's request is under way", TIMEOUT, sent).await;
     within(SOON, "release", guard.release()).await.unwrap();
     group.proxy(1).thaw();
     until_no_lock_is_left(&group.members).await;
-    manager.shutdown(LATE).await;
+    manager.shutdown(TIMEOUT).await;
     until_no_lock_is_left(&group.members).await;
 }
 
@@ -109,7 +109,7 @@ async fn a_majority_that_hangs_grants_no_lock_and_keeps_no_key() {
         group.members[member].resume();
     }
     until_no_lock_is_left(&group.members).await;
-    eventually("it works again", LATE, async || {
+    eventually("it works again", TIMEOUT, async || {
         manager.lock("job").run(async {}).await.is_ok()
     })
     .await;
@@ -140,9 +140,9 @@ fn a_runtime_that_ends_while_members_are_late_leaves_no_key() {
         for member in [1, 3] {
             group.proxy(member).thaw();
         }
-        eventually_blocking("no lock is left", LATE, || group.with_key("lock:job").is_empty());
+        eventually_blocking("no lock is left", TIMEOUT, || group.with_key("lock:job").is_empty());
         let another = Builder::new_current_thread().enable_all().build().unwrap();
-        another.block_on(manager.shutdown(LATE));
+        another.block_on(manager.shutdown(TIMEOUT));
         assert!(group.with_key("lock:job").is_empty());
     }
 }

@@ -1,21 +1,25 @@
 //! `redlock://`: requests go to all servers concurrently, so an unresponsive server adds no delay.
 
 use lock_runtime::LockManager;
-use lock_tests::{RedlockGroup, eventually, spawn, within};
+use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LATE, LONG, SOON, until_no_lock_is_left, works_again};
+use crate::support::{LONG, acquire_when_available, until_no_lock_is_left};
 
 /// Returns a manager that has its connections.
 pub(crate) async fn connect(group: &RedlockGroup) -> LockManager {
     let manager = LockManager::connect(group.url()).await.unwrap();
-    works_again(&manager, "warm-up").await.release().await.unwrap();
+    acquire_when_available(&manager, "warm-up")
+        .await
+        .release()
+        .await
+        .unwrap();
     until_no_lock_is_left(&group.members).await;
     manager
 }
 
 /// Freezes all, begins `call`, and waits until each member was sent something about `key` once
 /// more.
-async fn all_are_asked<T: Send + 'static>(
+async fn assert_sent_to_all<T: Send + 'static>(
     group: &RedlockGroup,
     key: &str,
     call: impl Future<Output = T> + Send + 'static,
@@ -38,13 +42,13 @@ async fn all_members_are_asked_before_any_has_answered() {
     let group = RedlockGroup::behind_proxies(5);
     let (manager, key) = (connect(&group).await, "job");
     // Waits, so that an attempt that timed out on a loaded machine is retried.
-    let acquire = manager.lock(key).ttl(LONG).wait(LATE).acquire();
-    let guard = all_are_asked(&group, key, acquire).await.unwrap();
-    eventually("every member has it", LATE, async || {
+    let acquire = manager.lock(key).ttl(LONG).wait(TIMEOUT).acquire();
+    let guard = assert_sent_to_all(&group, key, acquire).await.unwrap();
+    eventually("every member has it", TIMEOUT, async || {
         group.with_key(&format!("lock:{key}")).len() == 5
     })
     .await;
-    all_are_asked(&group, key, guard.release()).await.unwrap();
+    assert_sent_to_all(&group, key, guard.release()).await.unwrap();
     until_no_lock_is_left(&group.members).await;
 }
 
@@ -60,7 +64,7 @@ async fn a_member_that_hangs_costs_calls_nothing() {
             request.run(async {}).await.unwrap();
         }
     };
-    within(LATE, "fifty calls, one after the other", calls).await;
+    within(TIMEOUT, "fifty calls, one after the other", calls).await;
     group.members[2].resume();
     until_no_lock_is_left(&group.members).await;
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, RedlockGroup, eventually, spawn, within};
+use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, until_renewed, within};
 
-use crate::support::{LATE, LONG, manager, two_managers, works_again};
+use crate::support::{LONG, acquire_when_available, hold_with_fast_renewal, manager, two_managers};
 
 /// An hour, in the unit of fencing tokens.
 const AHEAD: u64 = 3_600_000_000;
@@ -18,8 +18,8 @@ fn raise(group: &RedlockGroup, member: usize, fence: u64) {
     group.members[member].cli(&["SET", "lock:distributed-lock:fence", &fence.to_string()]);
 }
 
-async fn fence_of_a_turn(manager: &LockManager) -> u64 {
-    let guard = works_again(manager, "job").await;
+async fn next_fence(manager: &LockManager) -> u64 {
+    let guard = acquire_when_available(manager, "job").await;
     let fence = guard.fence().get();
     guard.release().await.unwrap();
     fence
@@ -29,15 +29,15 @@ async fn fence_of_a_turn(manager: &LockManager) -> u64 {
 async fn a_majority_without_the_member_that_was_ahead_gives_a_higher_fence() {
     let mut group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
-    let ahead = fence_of_a_turn(&manager).await + AHEAD;
+    let ahead = next_fence(&manager).await + AHEAD;
     raise(&group, 0, ahead);
     // So that the grant comes from the member that is ahead and one other.
     group.members[2].pause();
-    let first = fence_of_a_turn(&manager).await;
+    let first = next_fence(&manager).await;
     assert!(first > ahead, "{first} is from {ahead}");
     group.members[2].resume();
     group.members[0].kill();
-    let second = fence_of_a_turn(&manager).await;
+    let second = next_fence(&manager).await;
     assert!(second > first, "{second} after {first}");
 }
 
@@ -45,7 +45,7 @@ async fn a_majority_without_the_member_that_was_ahead_gives_a_higher_fence() {
 async fn fences_grow_while_the_majority_goes_round_and_each_member_was_ahead_once() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
-    let mut last = fence_of_a_turn(&one).await;
+    let mut last = next_fence(&one).await;
     for round in 0..6 {
         let (absent, ahead) = (round % 3, (round + 1) % 3);
         group.members[absent].pause();
@@ -54,14 +54,14 @@ async fn fences_grow_while_the_majority_goes_round_and_each_member_was_ahead_onc
             raise(&group, ahead, last + AHEAD);
         }
         for manager in [&one, &two] {
-            let fence = fence_of_a_turn(manager).await;
+            let fence = next_fence(manager).await;
             assert!(fence > last, "{fence} after {last} in round {round}");
             last = fence;
         }
         group.members[absent].resume();
         // Otherwise it votes for a lock that was released while it was absent, and the next one is
         // absent already.
-        eventually("the member has released the lock", LATE, async || {
+        eventually("the member has released the lock", TIMEOUT, async || {
             group.members[absent].get("lock:job").is_none()
         })
         .await;
@@ -73,9 +73,9 @@ async fn the_counter_of_a_majority_is_no_lower_than_the_fence_before_the_body_st
     let group = RedlockGroup::start(5);
     let manager = manager(&group.url(), "one").await;
     for round in 0..5 {
-        let highest = fence_of_a_turn(&manager).await;
+        let highest = next_fence(&manager).await;
         raise(&group, round, highest + AHEAD);
-        let guard = works_again(&manager, "job").await;
+        let guard = acquire_when_available(&manager, "job").await;
         let fence = guard.fence().get();
         let counters = group
             .members
@@ -94,13 +94,13 @@ async fn the_counter_of_a_majority_is_no_lower_than_the_fence_before_the_body_st
 async fn an_acquire_and_a_release_ask_each_member_once() {
     let group = RedlockGroup::start(5);
     let manager = manager(&group.url(), "one").await;
-    let mut last = fence_of_a_turn(&manager).await;
-    eventually("20 turns cost 40 scripts on each member", LATE, async || {
+    let mut last = next_fence(&manager).await;
+    eventually("20 turns cost 40 scripts on each member", TIMEOUT, async || {
         for member in &group.members {
             member.cli(&["CONFIG", "RESETSTAT"]);
         }
         for _ in 0..20 {
-            let fence = fence_of_a_turn(&manager).await;
+            let fence = next_fence(&manager).await;
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
@@ -115,7 +115,7 @@ async fn an_acquire_and_a_release_ask_each_member_once() {
 /// Waits until each member has done so many releases, each of which publishes: then nothing more is
 /// under way.
 async fn until_released(group: &RedlockGroup, count: u64) {
-    eventually("each member has released", LATE, async || {
+    eventually("each member has released", TIMEOUT, async || {
         group.members.iter().all(|member| calls(member, "publish") == count)
     })
     .await;
@@ -133,10 +133,10 @@ fn calls(member: &RedisServer, command: &str) -> u64 {
 async fn fences_grow_where_two_managers_take_turns_and_one_server_is_flushed() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
-    let mut last = fence_of_a_turn(&one).await;
+    let mut last = next_fence(&one).await;
     for round in 0..12 {
         for manager in [&one, &two, &two] {
-            let fence = fence_of_a_turn(manager).await;
+            let fence = next_fence(manager).await;
             assert!(fence > last, "{fence} after {last} in round {round}");
             last = fence;
         }
@@ -148,15 +148,15 @@ async fn fences_grow_where_two_managers_take_turns_and_one_server_is_flushed() {
 async fn a_renewal_does_not_change_the_fence() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
-    let guard = crate::support::watched(&manager, "job").await;
+    let guard = hold_with_fast_renewal(&manager, "job").await;
     let fence = guard.fence();
-    lock_tests::until_renewed(guard.lease()).await;
+    until_renewed(guard.lease()).await;
     assert_eq!(guard.lease().fence(), fence);
 }
 
 /// Many who want the same lock: one at a time, each with a higher fencing token than the one
 /// before, and all get it although votes are split.
-async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
+async fn assert_tasks_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
     let inside = Arc::new(AtomicUsize::new(0));
     let last = Arc::new(AtomicU64::new(0));
     let managers = two_managers(&group.url()).await;
@@ -166,7 +166,7 @@ async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
         let (inside, last) = (Arc::clone(&inside), Arc::clone(&last));
         running.push(spawn(async move {
             for _ in 0..turns {
-                let request = manager.lock("job").ttl(LONG).wait(LATE);
+                let request = manager.lock("job").ttl(LONG).wait(TIMEOUT);
                 let guard = request.acquire().await.unwrap();
                 assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are inside");
                 let before = last.swap(guard.fence().get(), Ordering::SeqCst);
@@ -178,14 +178,14 @@ async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
         }));
     }
     for task in running {
-        within(LATE * 2, "a task", task).await.unwrap();
+        within(TIMEOUT * 2, "a task", task).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn many_tasks_take_turns() {
     let group = RedlockGroup::start(3);
-    they_take_turns(&group, 6, 5).await;
+    assert_tasks_take_turns(&group, 6, 5).await;
 }
 
 #[tokio::test]
@@ -194,5 +194,5 @@ async fn many_tasks_take_turns_while_the_members_answer_at_different_speeds() {
     for (member, milliseconds) in [3, 0, 12, 7, 1].into_iter().enumerate() {
         group.proxy(member).delay(Duration::from_millis(milliseconds));
     }
-    they_take_turns(&group, 4, 4).await;
+    assert_tasks_take_turns(&group, 4, 4).await;
 }

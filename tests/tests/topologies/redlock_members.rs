@@ -2,14 +2,14 @@
 
 use lock_runtime::{LockError, LockManager};
 use lock_tests::server::unused_port;
-use lock_tests::{RedisServer, RedlockGroup, within};
+use lock_tests::{RedisServer, RedlockGroup, SOON, within};
 
 use crate::collector;
-use crate::rewriting_proxy::forged;
-use crate::support::{ANSWER, SOON, works, works_again};
+use crate::rewriting_proxy::rewriting_proxy_url;
+use crate::support::{CALL_LIMIT, acquire_when_available, assert_acquires, assert_unavailable};
 
 async fn refused(url: &str) -> LockError {
-    within(ANSWER, url, LockManager::connect(url)).await.expect_err(url)
+    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
 }
 
 #[tokio::test]
@@ -51,8 +51,8 @@ async fn two_addresses_of_one_server_never_make_a_majority() {
         server.port(),
         unused_port()
     );
-    if let Ok(manager) = within(ANSWER, "connect", LockManager::connect(&url)).await {
-        crate::support::unavailable(&manager, "job").await;
+    if let Ok(manager) = within(CALL_LIMIT, "connect", LockManager::connect(&url)).await {
+        assert_unavailable(&manager, "job").await;
     }
 }
 
@@ -61,8 +61,8 @@ async fn an_even_number_of_members_is_warned_about() {
     collector::install();
     let group = RedlockGroup::start(4);
     let manager = LockManager::connect(group.url()).await.unwrap();
-    collector::a_warning("a group of four", |text| text.contains("even") || text.contains("odd")).await;
-    works(&manager, "job").await;
+    collector::until_warning("a group of four", |text| text.contains("even") || text.contains("odd")).await;
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn connect_works_while_a_minority_hangs() {
 /// New members may be made to wait for one ttl where not all of them can be asked what they know.
 async fn works_in_time(group: &RedlockGroup) {
     let builder = LockManager::builder().url(group.url()).default_ttl(SOON);
-    let manager = within(ANSWER, "connect", builder.connect()).await.unwrap();
-    works_again(&manager, "job").await.release().await.unwrap();
+    let manager = within(CALL_LIMIT, "connect", builder.connect()).await.unwrap();
+    acquire_when_available(&manager, "job").await.release().await.unwrap();
 }
 
 #[tokio::test]
@@ -101,11 +101,11 @@ async fn connect_without_a_majority_names_the_servers_that_do_not_answer() {
 #[tokio::test]
 async fn servers_that_do_not_say_who_they_are_have_no_vote() {
     let group = RedlockGroup::start(3);
-    let nameless = |member| forged(member, |reply| reply.replace("run_id:", "who_is:"));
+    let nameless = |member| rewriting_proxy_url(member, |reply| reply.replace("run_id:", "who_is:"));
     let connecting = LockManager::builder()
         .redlock(group.members.iter().map(nameless))
         .connect();
-    let error = within(ANSWER, "connect", connecting).await.unwrap_err();
+    let error = within(CALL_LIMIT, "connect", connecting).await.unwrap_err();
     assert!(error.to_string().contains("run_id"), "{error}");
 }
 
@@ -117,8 +117,8 @@ async fn a_url_without_members_is_invalid() {
     }
     let nobody: [&str; 0] = [];
     let error = LockManager::builder().redlock(nobody).connect().await.unwrap_err();
-    let is_about_it = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
-    assert!(is_about_it, "{error:?}");
+    let is_expected = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
+    assert!(is_expected, "{error:?}");
 }
 
 #[tokio::test]
@@ -130,9 +130,9 @@ async fn a_member_must_be_one_server() {
         "job",
     ] {
         let builder = LockManager::builder().redlock([member, "redis://127.0.0.1:1"]);
-        let error = within(ANSWER, member, builder.connect()).await.unwrap_err();
-        let is_about_it = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
-        assert!(is_about_it, "{member}: {error:?}");
+        let error = within(CALL_LIMIT, member, builder.connect()).await.unwrap_err();
+        let is_expected = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
+        assert!(is_expected, "{member}: {error:?}");
     }
 }
 
@@ -146,9 +146,9 @@ async fn a_member_that_comes_later_joins() {
         .connect()
         .await
         .unwrap();
-    works_again(&manager, "job").await.release().await.unwrap();
+    acquire_when_available(&manager, "job").await.release().await.unwrap();
     group.members[0].restart();
     group.members[1].kill();
-    let guard = works_again(&manager, "job").await;
+    let guard = acquire_when_available(&manager, "job").await;
     guard.release().await.unwrap();
 }

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager};
-use lock_tests::{RedlockGroup, eventually, until_renewed, within};
+use lock_tests::{RedlockGroup, TIMEOUT, eventually, until_renewed, within};
 
-use crate::support::{ANSWER, LATE, LONG, is_not_given, two_managers, works, works_again};
+use crate::support::{CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, two_managers};
 
 /// The longest ttl that is ever asked for where a member is to come back.
 const TTL: Duration = Duration::from_secs(2);
@@ -15,13 +15,13 @@ const SHORT: Duration = Duration::from_secs(1);
 async fn with_ttl(group: &RedlockGroup, ttl: Duration) -> LockManager {
     let builder = LockManager::builder().url(group.url()).default_ttl(ttl);
     let manager = builder.connect().await.unwrap();
-    works(&manager, "warm-up").await;
+    assert_acquires(&manager, "warm-up").await;
     manager
 }
 
 /// The lock `job` is granted by the first two members only; then the first cannot be reached, the
 /// second has forgotten it, and the third never knew: together a majority.
-async fn forgotten(holder: &LockManager, group: &mut RedlockGroup) -> LockGuard {
+async fn hold_and_lose_majority(holder: &LockManager, group: &mut RedlockGroup) -> LockGuard {
     cut_off(group, 2);
     let guard = holder.lock("job").ttl(LONG).never_renew().acquire().await.unwrap();
     group.members[1].restart();
@@ -41,9 +41,9 @@ async fn a_restarted_member_does_not_help_to_give_a_held_lock_out_twice() {
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, two] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
-    works(&two, "warm-up").await;
-    let guard = forgotten(&one, &mut group).await;
-    is_not_given(&two, "job").await;
+    assert_acquires(&two, "warm-up").await;
+    let guard = hold_and_lose_majority(&one, &mut group).await;
+    assert_not_granted(&two, "job").await;
     guard.lease().ensure_held().unwrap();
 }
 
@@ -52,10 +52,10 @@ async fn a_manager_that_comes_new_does_not_let_a_restarted_member_vote_either() 
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, _] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
-    let guard = forgotten(&one, &mut group).await;
+    let guard = hold_and_lose_majority(&one, &mut group).await;
     let connecting = LockManager::connect(group.url());
-    match within(ANSWER, "connect", connecting).await {
-        Ok(newcomer) => is_not_given(&newcomer, "job").await,
+    match within(CALL_LIMIT, "connect", connecting).await {
+        Ok(newcomer) => assert_not_granted(&newcomer, "job").await,
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
     guard.lease().ensure_held().unwrap();
@@ -66,24 +66,24 @@ async fn a_member_that_came_back_with_an_old_snapshot_has_forgotten_too() {
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, two] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
-    works(&two, "warm-up").await;
+    assert_acquires(&two, "warm-up").await;
     let snapshot = ["lock:distributed-lock:voter", "lock:distributed-lock:longest-ttl"];
     let snapshot = snapshot.map(|key| (key, group.members[1].get(key).unwrap()));
-    let guard = forgotten(&one, &mut group).await;
+    let guard = hold_and_lose_majority(&one, &mut group).await;
     for (key, value) in &snapshot {
         group.members[1].cli(&["SET", key, value]);
     }
     // Whoever may not vote is asked again after a second.
     let asked_again = Instant::now() + Duration::from_millis(1_500);
     while Instant::now() < asked_again {
-        is_not_given(&two, "job").await;
+        assert_not_granted(&two, "job").await;
     }
     guard.lease().ensure_held().unwrap();
 }
 
 async fn until_all_vote(manager: &LockManager, group: &RedlockGroup) {
-    eventually("all members have voted", LATE, async || {
-        works(manager, "warm-up").await;
+    eventually("all members have voted", TIMEOUT, async || {
+        assert_acquires(manager, "warm-up").await;
         group.with_key("lock:distributed-lock:voter").len() == group.members.len()
     })
     .await;
@@ -95,16 +95,16 @@ async fn one_that_forgot_and_one_that_was_never_there_are_no_majority() {
     group.members[2].kill();
     // A new member waits for the default ttl where not enough others can be asked.
     let one = LockManager::builder().url(group.url()).default_ttl(SHORT);
-    let one = within(ANSWER, "connect", one.connect()).await.unwrap();
-    works_again(&one, "warm-up").await.release().await.unwrap();
+    let one = within(CALL_LIMIT, "connect", one.connect()).await.unwrap();
+    acquire_when_available(&one, "warm-up").await.release().await.unwrap();
     let guard = one.lock("job").ttl(LONG).never_renew().acquire().await.unwrap();
     // The server that kept its data does not reply; the others look like a new group.
     group.members[0].pause();
     group.members[1].restart();
     group.members[2].restart();
     let newcomer = LockManager::builder().url(group.url()).default_ttl(LONG).connect();
-    if let Ok(newcomer) = within(ANSWER, "connect", newcomer).await {
-        is_not_given(&newcomer, "job").await;
+    if let Ok(newcomer) = within(CALL_LIMIT, "connect", newcomer).await {
+        assert_not_granted(&newcomer, "job").await;
         guard.lease().ensure_held().unwrap();
     }
 }
@@ -116,7 +116,7 @@ async fn a_restarted_member_votes_again_when_the_longest_ttl_is_over_and_not_bef
     let restarted = Instant::now();
     group.members[1].restart();
     group.members[0].kill();
-    let guard = works_again(&manager, "job").await;
+    let guard = acquire_when_available(&manager, "job").await;
     let age = restarted.elapsed();
     assert!(age >= TTL, "it voted after {age:?}, the longest ttl is {TTL:?}");
     guard.release().await.unwrap();
@@ -129,7 +129,7 @@ async fn a_restarted_member_is_given_the_key_again_when_it_votes() {
     let guard = manager.lock("job").acquire().await.unwrap();
     let restarted = Instant::now();
     group.members[1].restart();
-    eventually("the restarted member has the key", LATE, async || {
+    eventually("the restarted member has the key", TIMEOUT, async || {
         guard.lease().ensure_held().unwrap();
         group.with_key("lock:job") == [0, 1, 2]
     })
@@ -144,14 +144,14 @@ async fn fences_grow_over_the_restart_of_every_member() {
     let mut group = RedlockGroup::start(3);
     let manager = with_ttl(&group, SHORT).await;
     let ahead = {
-        let guard = works_again(&manager, "job").await;
+        let guard = acquire_when_available(&manager, "job").await;
         let ahead = guard.fence().get() + 3_600_000_000;
         guard.release().await.unwrap();
         ahead
     };
     group.members[0].cli(&["SET", "lock:distributed-lock:fence", &ahead.to_string()]);
     group.members[2].pause();
-    let guard = works_again(&manager, "job").await;
+    let guard = acquire_when_available(&manager, "job").await;
     let mut last = guard.fence();
     guard.release().await.unwrap();
     group.members[2].resume();
@@ -160,15 +160,15 @@ async fn fences_grow_over_the_restart_of_every_member() {
         // It votes again only when it knows the counter of the others.
         eventually(
             "the restarted member counts from where the others are",
-            LATE,
+            TIMEOUT,
             async || {
-                works(&manager, "another").await;
+                assert_acquires(&manager, "another").await;
                 let counter = group.members[member].get("lock:distributed-lock:fence");
                 counter.is_some_and(|counter| counter.parse::<u64>().unwrap() > ahead)
             },
         )
         .await;
-        let guard = works_again(&manager, "job").await;
+        let guard = acquire_when_available(&manager, "job").await;
         assert!(guard.fence() > last, "{} after {last}", guard.fence());
         last = guard.fence();
         guard.release().await.unwrap();
@@ -179,6 +179,6 @@ async fn fences_grow_over_the_restart_of_every_member() {
 async fn a_new_group_works_at_once_although_all_its_members_are_young() {
     let group = RedlockGroup::start(5);
     let [one, two] = two_managers(&group.url()).await;
-    works(&one, "job").await;
-    works(&two, "job").await;
+    assert_acquires(&one, "job").await;
+    assert_acquires(&two, "job").await;
 }

@@ -5,23 +5,24 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::{
-    Proxy, RedisServer, RedlockGroup, Replication, SentinelGroup, eventually, spawn, until_renewed, within,
+    Proxy, RedisServer, RedlockGroup, Replication, SOON, SentinelGroup, eventually, spawn, until_renewed, within,
 };
 
 use crate::support::{
-    ANSWER, LONG, SOON, conflicts, locks, unavailable, until_no_lock_is_left, watched, works, works_again,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_unavailable,
+    hold_with_fast_renewal, lock_keys, until_no_lock_is_left,
 };
 
 /// A manager whose leases need so many replicas.
-async fn needing(replicas: usize, url: &str) -> LockManager {
+async fn with_min_replicas(replicas: usize, url: &str) -> LockManager {
     let builder = LockManager::builder().url(url).default_ttl(LONG).min_replicas(replicas);
-    within(ANSWER, "connect", builder.connect()).await.unwrap()
+    within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_lease_is_on_the_replicas_when_it_is_given_out() {
     let replication = Replication::start(2);
-    let manager = needing(2, &replication.master.url()).await;
+    let manager = with_min_replicas(2, &replication.master.url()).await;
     for number in 0..5 {
         let key = format!("job:{number}");
         let guard = manager.lock(key.as_str()).acquire().await.unwrap();
@@ -35,10 +36,10 @@ async fn a_lease_is_on_the_replicas_when_it_is_given_out() {
 #[tokio::test]
 async fn a_lease_that_too_few_confirm_is_undone_and_unavailable() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    works(&manager, "job").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    assert_acquires(&manager, "job").await;
     replication.replicas[0].pause();
-    let error = unavailable(&manager, "job").await;
+    let error = assert_unavailable(&manager, "job").await;
     assert!(error.to_string().contains("replica"), "{error}");
     until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
 }
@@ -47,8 +48,8 @@ async fn a_lease_that_too_few_confirm_is_undone_and_unavailable() {
 async fn a_master_without_replicas_gives_nothing() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).min_replicas(1);
-    let error = match within(ANSWER, "connect", builder.connect()).await {
-        Ok(manager) => unavailable(&manager, "job").await,
+    let error = match within(CALL_LIMIT, "connect", builder.connect()).await {
+        Ok(manager) => assert_unavailable(&manager, "job").await,
         Err(error) => error,
     };
     assert!(error.is_unavailable(), "{error:?}");
@@ -59,42 +60,42 @@ async fn a_master_without_replicas_gives_nothing() {
 #[tokio::test]
 async fn some_of_the_replicas_may_hang_as_long_as_enough_confirm() {
     let replication = Replication::start(2);
-    let one = needing(1, &replication.master.url()).await;
-    let two = needing(2, &replication.master.url()).await;
+    let one = with_min_replicas(1, &replication.master.url()).await;
+    let two = with_min_replicas(2, &replication.master.url()).await;
     replication.replicas[0].pause();
-    works(&one, "job").await;
-    unavailable(&two, "job").await;
-    works(&one, "job").await;
+    assert_acquires(&one, "job").await;
+    assert_unavailable(&two, "job").await;
+    assert_acquires(&one, "job").await;
     replication.replicas[0].resume();
-    drop(works_again(&two, "job").await);
+    drop(acquire_when_available(&two, "job").await);
 }
 
 #[tokio::test]
 async fn a_lock_that_somebody_holds_is_a_conflict_though_the_replica_hangs() {
     let replication = Replication::start(1);
-    let one = needing(1, &replication.master.url()).await;
-    let two = needing(1, &replication.master.url()).await;
+    let one = with_min_replicas(1, &replication.master.url()).await;
+    let two = with_min_replicas(1, &replication.master.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();
     replication.replicas[0].pause();
-    conflicts(&two, "job").await;
+    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
 async fn a_lease_is_renewed_and_released_though_the_replica_hangs() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    let guard = watched(&manager, "job").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    let guard = hold_with_fast_renewal(&manager, "job").await;
     replication.replicas[0].pause();
     until_renewed(guard.lease()).await;
     within(SOON, "release", guard.release()).await.unwrap();
-    assert!(locks(&replication.master).is_empty());
+    assert!(lock_keys(&replication.master).is_empty());
 }
 
 #[tokio::test]
 async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    let guard = watched(&manager, "held").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    let guard = hold_with_fast_renewal(&manager, "held").await;
     replication.replicas[0].pause();
     let acquiring = spawn(manager.lock("job").wait(Duration::from_secs(3)).acquire());
     eventually("the lock waits for its replica", SOON, async || {
@@ -110,12 +111,12 @@ async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
 #[tokio::test]
 async fn concurrent_acquires_share_their_wait_for_replicas() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    works(&manager, "warm-up").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    assert_acquires(&manager, "warm-up").await;
     replication.replicas[0].pause();
     replication.master.cli(&["CONFIG", "RESETSTAT"]);
     let acquiring = (0..8).map(|number| manager.lock(format!("job:{number}")).try_acquire());
-    for acquired in within(ANSWER, "all eight calls", join_all(acquiring)).await {
+    for acquired in within(CALL_LIMIT, "all eight calls", join_all(acquiring)).await {
         assert!(acquired.unwrap_err().is_unavailable());
     }
     let stats = replication.master.cli(&["INFO", "commandstats"]);
@@ -128,8 +129,8 @@ async fn concurrent_acquires_share_their_wait_for_replicas() {
 #[tokio::test]
 async fn acquires_one_after_the_other_use_one_connection_to_wait_for_replicas() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    works(&manager, "warm-up").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    assert_acquires(&manager, "warm-up").await;
     let connections = || {
         let stats = replication.master.cli(&["INFO", "stats"]);
         let count = stats
@@ -139,7 +140,7 @@ async fn acquires_one_after_the_other_use_one_connection_to_wait_for_replicas() 
     };
     let before = connections();
     for number in 0..20 {
-        works(&manager, &format!("job:{number}")).await;
+        assert_acquires(&manager, &format!("job:{number}")).await;
     }
     // The question for the number is a connection, too.
     let made = connections() - before;
@@ -149,8 +150,8 @@ async fn acquires_one_after_the_other_use_one_connection_to_wait_for_replicas() 
 #[tokio::test]
 async fn a_dropped_attempt_that_waits_for_its_replica_is_undone() {
     let replication = Replication::start(1);
-    let manager = needing(1, &replication.master.url()).await;
-    works(&manager, "warm-up").await;
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    assert_acquires(&manager, "warm-up").await;
     replication.replicas[0].pause();
     let acquiring = spawn(manager.lock("job").acquire());
     eventually("the lock waits for its replica", SOON, async || {
@@ -165,14 +166,14 @@ async fn a_dropped_attempt_that_waits_for_its_replica_is_undone() {
 #[tokio::test]
 async fn a_confirmed_lease_outlives_a_failover() {
     let mut group = SentinelGroup::start();
-    let manager = needing(1, &group.url()).await;
-    let guard = watched(&manager, "job").await;
+    let manager = with_min_replicas(1, &group.url()).await;
+    let guard = hold_with_fast_renewal(&manager, "job").await;
     assert_eq!(group.fail_over(), 1);
     until_renewed(guard.lease()).await;
     // There is no second replica.
-    unavailable(&manager, "another").await;
+    assert_unavailable(&manager, "another").await;
     group.restart_as_replica(0);
-    drop(works_again(&manager, "another").await);
+    drop(acquire_when_available(&manager, "another").await);
 }
 
 #[tokio::test]
@@ -180,9 +181,9 @@ async fn a_backend_without_replicas_refuses_the_option() {
     let group = RedlockGroup::start(3);
     for url in ["memory://".to_owned(), group.url()] {
         let builder = LockManager::builder().url(&url).min_replicas(1);
-        let error = within(ANSWER, "connect", builder.connect()).await.unwrap_err();
-        let is_about_it = matches!(&error, LockError::InvalidOption { option, .. } if *option == "min_replicas");
-        assert!(is_about_it, "{url}: {error:?}");
+        let error = within(CALL_LIMIT, "connect", builder.connect()).await.unwrap_err();
+        let is_expected = matches!(&error, LockError::InvalidOption { option, .. } if *option == "min_replicas");
+        assert!(is_expected, "{url}: {error:?}");
     }
 }
 
@@ -192,11 +193,11 @@ async fn a_backend_without_replicas_refuses_the_option() {
 async fn a_repeated_request_is_confirmed_by_a_replica_too() {
     let replication = Replication::start(1);
     let proxy = Proxy::to(&replication.master);
-    let manager = needing(1, &proxy.url()).await;
-    works(&manager, "job").await;
+    let manager = with_min_replicas(1, &proxy.url()).await;
+    assert_acquires(&manager, "job").await;
     replication.replicas[0].pause();
     proxy.lose_reply_to("lock:job");
-    unavailable(&manager, "job").await;
+    assert_unavailable(&manager, "job").await;
     proxy.assert_lost_replies(1).await;
     until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
 }

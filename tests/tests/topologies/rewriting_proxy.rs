@@ -8,7 +8,10 @@ use lock_tests::RedisServer;
 
 /// The URL of `server` as it would be if its replies were what `forge` makes of them. The link ends
 /// with the test process.
-pub(crate) fn forged(server: &RedisServer, forge: impl Fn(String) -> String + Clone + Send + 'static) -> String {
+pub(crate) fn rewriting_proxy_url(
+    server: &RedisServer,
+    forge: impl Fn(String) -> String + Clone + Send + 'static,
+) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let upstream = server.port();
@@ -45,21 +48,21 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, change: impl Fn(Vec<u8>) -> Ve
 }
 
 /// The replies with this version in place of the server's own, cut or filled to the same length.
-pub(crate) fn of_version(version: &'static str) -> impl Fn(String) -> String + Clone + Send + 'static {
+pub(crate) fn with_version(version: &'static str) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
         let Some(start) = reply.find("redis_version:").map(|start| start + "redis_version:".len()) else {
             return reply;
         };
         let length = reply[start..].find('\r').unwrap();
-        let mut forged = format!("{version:0<length$}");
-        forged.truncate(length);
-        format!("{}{forged}{}", &reply[..start], &reply[start + length..])
+        let mut rewriting_proxy_url = format!("{version:0<length$}");
+        rewriting_proxy_url.truncate(length);
+        format!("{}{rewriting_proxy_url}{}", &reply[..start], &reply[start + length..])
     }
 }
 
 /// The replies with a clock that is so many seconds behind: the first element of the answer to
 /// TIME.
-pub(crate) fn behind_by(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
+pub(crate) fn with_clock_behind(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
         let Some(start) = reply.find("*2\r\n$10\r\n").map(|start| start + "*2\r\n$10\r\n".len()) else {
             return reply;

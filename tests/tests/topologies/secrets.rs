@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, Tls};
 use lock_tests::sentinel_group::SentinelSetup;
-use lock_tests::{Authority, ClusterGroup, Proxy, RedisServer, RedlockGroup, SentinelGroup, eventually, within};
+use lock_tests::{
+    Authority, ClusterGroup, Proxy, RedisServer, RedlockGroup, SentinelGroup, TIMEOUT, eventually, within,
+};
 use tracing::Level;
 
 use crate::collector;
-use crate::support::{ANSWER, LATE, LONG, until_not_renewed_for, watched, works, works_again};
+use crate::support::{
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, hold_with_fast_renewal, until_not_renewed_for,
+};
 
 /// In no text of this process, except where the test itself writes it.
 const SECRET: &str = "correct-horse-battery";
@@ -25,19 +29,19 @@ fn texts(error: &LockError) -> Vec<String> {
     texts
 }
 
-fn is_in_none(secret: &str, texts: &[String]) {
+fn assert_absent(secret: &str, texts: &[String]) {
     for text in texts {
         assert!(!text.contains(secret), "a secret is in {text:?}");
     }
 }
 
-fn is_traced_nowhere(secret: &str) {
-    is_in_none(secret, &collector::texts(Level::TRACE));
+fn assert_not_traced(secret: &str) {
+    assert_absent(secret, &collector::texts(Level::TRACE));
 }
 
-fn is_not_in(error: &LockError) {
-    is_in_none(SECRET, &texts(error));
-    is_in_none("%2Dhorse", &texts(error));
+fn assert_no_secret_in(error: &LockError) {
+    assert_absent(SECRET, &texts(error));
+    assert_absent("%2Dhorse", &texts(error));
 }
 
 fn with_password() -> RedisServer {
@@ -55,7 +59,7 @@ async fn a_password_is_nowhere_while_all_goes_well_and_while_it_does_not() {
     let builder = LockManager::builder().url(url).default_ttl(LONG);
     assert!(!format!("{builder:?} {builder:#?}").contains(SECRET));
     let manager = builder.connect().await.unwrap();
-    let guard = watched(&manager, "secret:1").await;
+    let guard = hold_with_fast_renewal(&manager, "secret:1").await;
     assert!(!format!("{manager:?} {guard:?} {:?}", guard.lease()).contains(SECRET));
     let holder = manager.inspect("secret:1").await.unwrap().unwrap();
     assert!(!format!("{holder:?} {}", holder.owner()).contains(SECRET));
@@ -63,16 +67,16 @@ async fn a_password_is_nowhere_while_all_goes_well_and_while_it_does_not() {
     proxy.refuse(true);
     proxy.cut();
     until_not_renewed_for(guard.lease(), Duration::from_secs(1)).await;
-    is_not_in(&manager.lock("secret:2").try_acquire().await.unwrap_err());
+    assert_no_secret_in(&manager.lock("secret:2").try_acquire().await.unwrap_err());
     proxy.refuse(false);
-    drop(works_again(&manager, "secret:2").await);
+    drop(acquire_when_available(&manager, "secret:2").await);
     // Somebody changes the password.
     server.cli(&["CONFIG", "SET", "requirepass", "another"]);
     proxy.cut();
-    is_not_in(&manager.lock("secret:3").try_acquire().await.unwrap_err());
+    assert_no_secret_in(&manager.lock("secret:3").try_acquire().await.unwrap_err());
     drop(guard);
     manager.shutdown(Duration::ZERO).await;
-    is_traced_nowhere(SECRET);
+    assert_not_traced(SECRET);
 }
 
 #[tokio::test]
@@ -100,10 +104,12 @@ async fn a_wrong_password_is_not_repeated_on_any_topology() {
         cluster.url_with(&format!(":{SECRET}@"), ""),
     ];
     for (number, url) in urls.iter().enumerate() {
-        let error = within(ANSWER, "connect", LockManager::connect(url)).await.unwrap_err();
+        let error = within(CALL_LIMIT, "connect", LockManager::connect(url))
+            .await
+            .unwrap_err();
         // A user's name is none.
         if number != 1 {
-            is_not_in(&error);
+            assert_no_secret_in(&error);
         }
         assert!(
             error.to_string().contains("password"),
@@ -118,7 +124,7 @@ async fn a_wrong_password_is_not_repeated_on_any_topology() {
         .collect();
     let builder = LockManager::builder().redlock(members);
     assert!(!format!("{builder:?}").contains(SECRET));
-    is_not_in(&within(ANSWER, "connect", builder.connect()).await.unwrap_err());
+    assert_no_secret_in(&within(CALL_LIMIT, "connect", builder.connect()).await.unwrap_err());
 }
 
 #[tokio::test]
@@ -138,9 +144,13 @@ async fn a_url_that_is_wrong_is_not_repeated() {
     ];
     for url in wrong {
         let url = url.replace("SECRET", SECRET);
-        is_not_in(&within(ANSWER, "connect", LockManager::connect(&url)).await.unwrap_err());
+        assert_no_secret_in(
+            &within(CALL_LIMIT, "connect", LockManager::connect(&url))
+                .await
+                .unwrap_err(),
+        );
         let builder = LockManager::builder().redlock([url]);
-        is_not_in(&within(ANSWER, "connect", builder.connect()).await.unwrap_err());
+        assert_no_secret_in(&within(CALL_LIMIT, "connect", builder.connect()).await.unwrap_err());
     }
 }
 
@@ -161,8 +171,8 @@ async fn a_private_key_is_in_no_text() {
     for text in [format!("{tls:?}"), format!("{builder:?}")] {
         assert!(!text.contains(&secret) && !text.contains(bytes), "{text}");
     }
-    works(&builder.connect().await.unwrap(), "job").await;
-    is_traced_nowhere(&secret);
+    assert_acquires(&builder.connect().await.unwrap(), "job").await;
+    assert_not_traced(&secret);
 }
 
 #[tokio::test]
@@ -174,22 +184,22 @@ async fn keys_are_redacted_where_that_is_asked_for() {
         .default_ttl(LONG)
         .redact_keys(true);
     let manager = builder.owner("redacting").connect().await.unwrap();
-    let guard = watched(&manager, "patient:mrs-miller").await;
+    let guard = hold_with_fast_renewal(&manager, "patient:mrs-miller").await;
     guard.release().await.unwrap();
-    let guard = watched(&manager, "patient:mrs-miller").await;
+    let guard = hold_with_fast_renewal(&manager, "patient:mrs-miller").await;
     server.cli(&["DEL", "lock:patient:mrs-miller"]);
     guard.lease().lost().await;
     drop(guard);
-    let lost = watched(&manager, "patient:mrs-miller").await;
+    let lost = hold_with_fast_renewal(&manager, "patient:mrs-miller").await;
     server.pause();
     until_not_renewed_for(lost.lease(), Duration::from_secs(1)).await;
-    let answer = within(ANSWER, "acquire", manager.lock("patient:mrs-miller").try_acquire());
-    assert!(answer.await.unwrap_err().is_unavailable());
+    let result = within(CALL_LIMIT, "acquire", manager.lock("patient:mrs-miller").try_acquire());
+    assert!(result.await.unwrap_err().is_unavailable());
     server.resume();
     lost.release().await.unwrap();
-    is_traced_nowhere("miller");
+    assert_not_traced("miller");
     // Holds of one key can be told to be so all the same.
-    eventually("each hold has its span", LATE, async || {
+    eventually("each hold has its span", TIMEOUT, async || {
         spans_of("redacting").len() >= 3
     })
     .await;
@@ -218,7 +228,7 @@ async fn keys_are_written_where_nothing_else_is_asked_for() {
         .await
         .unwrap();
     manager.lock("open:1").acquire().await.unwrap().release().await.unwrap();
-    eventually("the hold has its span", LATE, async || {
+    eventually("the hold has its span", TIMEOUT, async || {
         spans_of("open").iter().any(|key| key.contains("open:1"))
     })
     .await;

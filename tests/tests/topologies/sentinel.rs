@@ -6,12 +6,14 @@ use std::net::TcpListener;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::sentinel_group::SentinelSetup;
 use lock_tests::server::unused_port;
-use lock_tests::{SentinelGroup, within};
+use lock_tests::{SentinelGroup, until_renewed, within};
 
-use crate::support::{ANSWER, LONG, conflicts, locks, manager, two_managers, works};
+use crate::support::{
+    CALL_LIMIT, LONG, assert_acquires, assert_conflict, hold_with_fast_renewal, lock_keys, manager, two_managers,
+};
 
 async fn refused(url: &str) -> LockError {
-    within(ANSWER, url, LockManager::connect(url)).await.expect_err(url)
+    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
 }
 
 #[tokio::test]
@@ -19,12 +21,12 @@ async fn locks_are_on_the_master_that_the_sentinels_name() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = one.lock("job").acquire().await.unwrap();
-    assert_eq!(locks(&group.servers[0]), ["lock:job"]);
-    conflicts(&two, "job").await;
+    assert_eq!(lock_keys(&group.servers[0]), ["lock:job"]);
+    assert_conflict(&two, "job").await;
     // The same lock for who knows the master by its address.
-    conflicts(&manager(&group.servers[0].url(), "direct").await, "job").await;
+    assert_conflict(&manager(&group.servers[0].url(), "direct").await, "job").await;
     guard.release().await.unwrap();
-    works(&two, "job").await;
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]
@@ -37,7 +39,7 @@ async fn a_database_and_a_password_are_the_master_s() {
     let manager = manager(&url, "one").await;
     let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     assert!(group.servers[0].cli(&["INFO", "keyspace"]).contains("db3:"));
-    assert!(locks(&group.servers[0]).is_empty());
+    assert!(lock_keys(&group.servers[0]).is_empty());
 }
 
 #[tokio::test]
@@ -48,7 +50,7 @@ async fn sentinels_with_the_same_password_are_asked_with_it() {
         ..SentinelSetup::default()
     });
     let url = group.url_with(":correct-horse@", "/mymaster");
-    works(&manager(&url, "one").await, "job").await;
+    assert_acquires(&manager(&url, "one").await, "job").await;
 }
 
 #[tokio::test]
@@ -107,24 +109,24 @@ async fn connect_works_while_most_sentinels_are_dead_or_hung() {
     });
     group.sentinels[0].pause();
     group.sentinels[1].kill();
-    works(&manager(&group.url(), "one").await, "job").await;
+    assert_acquires(&manager(&group.url(), "one").await, "job").await;
 }
 
 #[tokio::test]
 async fn locks_go_on_while_all_sentinels_are_dead() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
-    let guard = crate::support::watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     group.sentinels[0].kill();
-    lock_tests::until_renewed(guard.lease()).await;
-    conflicts(&two, "job").await;
-    works(&two, "another").await;
+    until_renewed(guard.lease()).await;
+    assert_conflict(&two, "job").await;
+    assert_acquires(&two, "another").await;
 }
 
 #[tokio::test]
 async fn a_server_that_says_it_is_a_replica_is_not_used_whatever_the_sentinel_says() {
     let group = SentinelGroup::start();
-    let port = sentinel_that_names(group.servers[1].port());
+    let port = fake_sentinel(group.servers[1].port());
     let error = refused(&format!("redis+sentinel://127.0.0.1:{port}/mymaster")).await;
     assert!(error.is_unavailable(), "{error:?}");
     let text = error.to_string();
@@ -132,14 +134,14 @@ async fn a_server_that_says_it_is_a_replica_is_not_used_whatever_the_sentinel_sa
 }
 
 /// The port of a sentinel which knows nothing but that the server at `master` is the master.
-fn sentinel_that_names(master: u16) -> u16 {
+fn fake_sentinel(master: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     // Ends with the test process; it holds nothing.
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
-                let mut answers = stream.try_clone().unwrap();
+                let mut replies = stream.try_clone().unwrap();
                 for line in BufReader::new(stream).lines().map_while(Result::ok) {
                     let master = master.to_string();
                     let reply = match line.to_ascii_lowercase().as_str() {
@@ -156,7 +158,7 @@ fn sentinel_that_names(master: u16) -> u16 {
                         "subscribe" | "psubscribe" => return,
                         _ => continue,
                     };
-                    if answers.write_all(reply.as_bytes()).is_err() {
+                    if replies.write_all(reply.as_bytes()).is_err() {
                         return;
                     }
                 }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use lock_runtime::LostReason;
 use lock_tests::sentinel_group::SentinelSetup;
-use lock_tests::{SentinelGroup, eventually, until_renewed, within};
+use lock_tests::{SentinelGroup, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
-    ANSWER, LATE, LONG, conflicts_again, is_lost, locks, manager, two_managers, unavailable, until_subscribed, waiting,
-    watched, works, works_again,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict_when_available, assert_lost,
+    assert_unavailable, hold_with_fast_renewal, lock_keys, manager, start_waiter, two_managers, until_subscribed,
 };
 
 /// The lock has reached the replica.
 async fn until_replicated(group: &SentinelGroup, replica: usize) {
-    eventually("the replica has the lock", LATE, async || {
+    eventually("the replica has the lock", TIMEOUT, async || {
         group.servers[replica].exists("lock:job")
     })
     .await;
@@ -23,26 +23,26 @@ async fn until_replicated(group: &SentinelGroup, replica: usize) {
 async fn a_replicated_lease_outlives_the_death_of_the_master() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     until_replicated(&group, 1).await;
     assert_eq!(group.fail_over(), 1);
     until_renewed(guard.lease()).await;
-    conflicts_again(&two, "job").await;
-    within(ANSWER, "release", guard.release()).await.unwrap();
-    works(&two, "job").await;
+    assert_conflict_when_available(&two, "job").await;
+    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]
 async fn a_replicated_lease_outlives_a_master_that_hangs() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     until_replicated(&group, 1).await;
     group.servers[0].pause();
     assert_eq!(group.until_another_master_than(0), 1);
     until_renewed(guard.lease()).await;
-    drop(works_again(&two, "another").await);
-    conflicts_again(&two, "job").await;
+    drop(acquire_when_available(&two, "another").await);
+    assert_conflict_when_available(&two, "job").await;
     group.servers[0].resume();
     until_renewed(guard.lease()).await;
 }
@@ -55,13 +55,13 @@ async fn three_sentinels_and_two_replicas_are_followed_too() {
         ..SentinelSetup::default()
     });
     let [one, two] = two_managers(&group.url()).await;
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     until_replicated(&group, 1).await;
     until_replicated(&group, 2).await;
     let new = group.fail_over();
     until_renewed(guard.lease()).await;
     assert!(group.servers[new].exists("lock:job"));
-    conflicts_again(&two, "job").await;
+    assert_conflict_when_available(&two, "job").await;
 }
 
 #[tokio::test]
@@ -69,16 +69,16 @@ async fn a_lease_that_the_new_master_does_not_know_is_missing_and_stays_so() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     group.cut_off(1);
-    let guard = watched(&one, "job").await;
+    let guard = hold_with_fast_renewal(&one, "job").await;
     assert_eq!(group.fail_over(), 1);
-    assert_eq!(is_lost(&guard, LATE).await, LostReason::Missing);
-    assert!(locks(&group.servers[1]).is_empty(), "it was created again");
-    let next = works_again(&two, "job").await;
+    assert_eq!(assert_lost(&guard, TIMEOUT).await, LostReason::Missing);
+    assert!(lock_keys(&group.servers[1]).is_empty(), "it was created again");
+    let next = acquire_when_available(&two, "job").await;
     assert!(next.fence() > guard.fence());
     drop(guard);
-    one.shutdown(ANSWER).await;
+    one.shutdown(CALL_LIMIT).await;
     next.lease().ensure_held().unwrap();
-    assert_eq!(locks(&group.servers[1]), ["lock:job"]);
+    assert_eq!(lock_keys(&group.servers[1]), ["lock:job"]);
 }
 
 #[tokio::test]
@@ -90,23 +90,23 @@ async fn a_lease_that_is_rarely_renewed_is_checked_after_a_failover_all_the_same
     let rarely = one.lock("job").ttl(hour).acquire().await.unwrap();
     assert_eq!(group.fail_over(), 1);
     // Nothing else asks the new master: the switch itself is the reason to look.
-    assert_eq!(is_lost(&rarely, LATE).await, LostReason::Missing);
+    assert_eq!(assert_lost(&rarely, TIMEOUT).await, LostReason::Missing);
 }
 
 #[tokio::test]
 async fn while_there_is_no_master_it_is_unavailable_and_then_works_again() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
-    works(&manager, "job").await;
+    assert_acquires(&manager, "job").await;
     // No sentinel, no new master.
     group.sentinels[0].pause();
     group.servers[0].kill();
-    unavailable(&manager, "job").await;
+    assert_unavailable(&manager, "job").await;
     group.sentinels[0].resume();
     assert_eq!(group.until_another_master_than(0), 1);
-    let guard = works_again(&manager, "job").await;
-    assert_eq!(locks(&group.servers[1]), ["lock:job"]);
-    within(ANSWER, "release", guard.release()).await.unwrap();
+    let guard = acquire_when_available(&manager, "job").await;
+    assert_eq!(lock_keys(&group.servers[1]), ["lock:job"]);
+    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn fences_grow_over_a_failover_to_a_replica_that_has_no_counter() {
     let fence = guard.fence();
     guard.release().await.unwrap();
     assert_eq!(group.fail_over(), 1);
-    let guard = works_again(&manager, "job").await;
+    let guard = acquire_when_available(&manager, "job").await;
     assert!(guard.fence() > fence, "{} after {fence}", guard.fence());
 }
 
@@ -126,15 +126,15 @@ async fn fences_grow_over_a_failover_to_a_replica_that_has_no_counter() {
 async fn a_waiter_is_woken_by_a_release_on_the_new_master() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
-    let guard = watched(&one, "job").await;
-    let waiter = waiting(&two, "job");
+    let guard = hold_with_fast_renewal(&one, "job").await;
+    let waiter = start_waiter(&two, "job");
     until_subscribed(&[&group.servers[0]], "job", 1).await;
     until_replicated(&group, 1).await;
     assert_eq!(group.fail_over(), 1);
     until_subscribed(&[&group.servers[1]], "job", 1).await;
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
+    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -146,5 +146,8 @@ async fn a_release_that_fails_with_the_master_goes_on_on_the_new_one() {
     group.servers[0].kill();
     drop(guard);
     assert_eq!(group.until_another_master_than(0), 1);
-    eventually("the lock is free", LATE, async || locks(&group.servers[1]).is_empty()).await;
+    eventually("the lock is free", TIMEOUT, async || {
+        lock_keys(&group.servers[1]).is_empty()
+    })
+    .await;
 }

@@ -5,11 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_test_postgres::TestDatabase;
-use lock_tests::{Fixture, Proxy, Remote, Topology, poll_until, within};
+use lock_tests::{Fixture, Proxy, Remote, TIMEOUT, Topology, poll_until, within};
 use tokio::time::sleep;
 use tokio_postgres::NoTls;
-
-use crate::support::LATE;
 
 const ALL: [Topology; 5] = [
     Topology::Redis,
@@ -34,7 +32,7 @@ async fn works_with_slow_replies(fixture: &Fixture) {
     .await;
     assert!(guard.lease().is_held(), "{name}");
     guard.release().await.expect(name);
-    let next = within(LATE, name, waiter).await.unwrap();
+    let next = within(TIMEOUT, name, waiter).await.unwrap();
     assert!(next.lease().is_held(), "{name}");
 }
 
@@ -45,7 +43,13 @@ async fn calls_and_renewals_work_if_every_reply_takes_over_a_second() {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
         // The first use of a script takes a second round trip.
         let long_body = async { sleep(Duration::from_millis(100)).await };
-        fixture.manager().lock("job").wait(LATE).run(long_body).await.unwrap();
+        fixture
+            .manager()
+            .lock("job")
+            .wait(TIMEOUT)
+            .run(long_body)
+            .await
+            .unwrap();
         fixtures.push(fixture);
     }
     join_all(fixtures.iter().map(works_with_slow_replies)).await;
@@ -59,19 +63,19 @@ async fn a_slow_read_of_a_cached_result_counts() {
             fixture
                 .manager()
                 .lock("job")
-                .wait(LATE * 3)
-                .run_once(LATE * 3, async move { Ok::<u8, ()>(value) })
+                .wait(TIMEOUT * 3)
+                .run_once(TIMEOUT * 3, async move { Ok::<u8, ()>(value) })
         };
         call(1).await.unwrap().unwrap();
         let _holder = fixture
             .another_manager()
             .lock("job")
-            .ttl(LATE * 3)
+            .ttl(TIMEOUT * 3)
             .acquire()
             .await
             .unwrap();
         fixture.proxies()[0].delay(SLOW);
-        assert_eq!(within(LATE, "the result", call(2)).await.unwrap(), Ok(1));
+        assert_eq!(within(TIMEOUT, "the result", call(2)).await.unwrap(), Ok(1));
     }
 }
 
@@ -80,7 +84,7 @@ async fn connect_works_from_another_continent() {
     for topology in ALL {
         let (remote, name) = (Remote::start(topology, Duration::from_millis(250)), topology.name());
         let locks = LockManager::connect(&remote.url()).await.expect(name);
-        locks.lock("job").wait(LATE).run(async {}).await.unwrap();
+        locks.lock("job").wait(TIMEOUT).run(async {}).await.unwrap();
     }
 }
 
@@ -131,6 +135,6 @@ async fn a_call_for_keys_in_several_slots_keeps_its_time_limit_with_slow_replies
     lock("first").run(async {}).await.unwrap();
     fixture.proxies().iter().for_each(|proxy| proxy.delay(SLOW));
     // From here on the manager knows that the server is slow.
-    fixture.manager().lock("job").wait(LATE).run(async {}).await.unwrap();
+    fixture.manager().lock("job").wait(TIMEOUT).run(async {}).await.unwrap();
     assert!(lock("first").try_acquire().await.unwrap().is_some());
 }

@@ -3,26 +3,22 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LostReason};
-use lock_tests::{RedisServer, eventually, eventually_blocking, spawn, within};
+use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within};
 
-/// "Immediately", "quickly": with room for a loaded machine.
-pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// The longest that a call may take when the backend does not answer.
-pub(crate) const ANSWER: Duration = Duration::from_secs(5);
-/// For what only has to happen some time.
-pub(crate) const LATE: Duration = Duration::from_secs(20);
+pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// A ttl that no test lives to see.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 
 /// `key` as it is in Redis, with the default namespace.
-pub(crate) fn full(key: &str) -> String {
+pub(crate) fn redis_key(key: &str) -> String {
     format!("lock:{key}")
 }
 
 /// A manager with this owner.
 pub(crate) async fn manager(url: &str, owner: &str) -> LockManager {
     let builder = LockManager::builder().url(url).owner(owner).default_ttl(LONG);
-    within(ANSWER, "connect", builder.connect()).await.unwrap()
+    within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
 }
 
 /// Two managers on the same locks, as two processes would have them.
@@ -31,46 +27,46 @@ pub(crate) async fn two_managers(url: &str) -> [LockManager; 2] {
 }
 
 /// The lock is free for this manager, which takes it quickly and gives it back.
-pub(crate) async fn works(manager: &LockManager, key: &str) {
+pub(crate) async fn assert_acquires(manager: &LockManager, key: &str) {
     let guard = within(SOON, key, manager.lock(key).try_acquire()).await.unwrap();
     let guard = guard.unwrap_or_else(|| panic!("{key} is taken"));
     within(SOON, key, guard.release()).await.unwrap();
 }
 
 /// The lock can be had in the end; until then the backend may only be unavailable.
-pub(crate) async fn works_again(manager: &LockManager, key: &str) -> LockGuard {
+pub(crate) async fn acquire_when_available(manager: &LockManager, key: &str) -> LockGuard {
     let start = Instant::now();
     loop {
-        match within(ANSWER, key, manager.lock(key).try_acquire()).await {
+        match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
             Ok(Some(guard)) => return guard,
             Ok(None) => panic!("{key} is free, and yet taken"),
             Err(error) => assert!(error.is_unavailable(), "{error:?}"),
         }
-        assert!(start.elapsed() < LATE, "{key} cannot be had within {LATE:?}");
+        assert!(start.elapsed() < TIMEOUT, "{key} cannot be had within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Nobody can tell whether the lock is free: within 5 s, and never a conflict.
-pub(crate) async fn unavailable(manager: &LockManager, key: &str) -> LockError {
-    let answer = within(ANSWER, key, manager.lock(key).try_acquire()).await;
-    let error = answer.expect_err("the backend is unavailable");
+pub(crate) async fn assert_unavailable(manager: &LockManager, key: &str) -> LockError {
+    let result = within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await;
+    let error = result.expect_err("the backend is unavailable");
     assert!(error.is_unavailable(), "{error:?}");
     error
 }
 
 /// Somebody else holds the lock, and this manager knows it.
-pub(crate) async fn conflicts(manager: &LockManager, key: &str) {
-    let answer = within(ANSWER, key, manager.lock(key).try_acquire()).await;
-    assert!(answer.unwrap().is_none(), "{key} was given out twice");
+pub(crate) async fn assert_conflict(manager: &LockManager, key: &str) {
+    let result = within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await;
+    assert!(result.unwrap().is_none(), "{key} was given out twice");
 }
 
-/// [`conflicts`], after a while in which the backend may be unavailable.
-pub(crate) async fn conflicts_again(manager: &LockManager, key: &str) {
+/// [`assert_conflict`], after a while in which the backend may be unavailable.
+pub(crate) async fn assert_conflict_when_available(manager: &LockManager, key: &str) {
     eventually(
         "the manager knows that somebody holds the lock",
-        LATE,
-        async || match within(ANSWER, key, manager.lock(key).try_acquire()).await {
+        TIMEOUT,
+        async || match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
             Ok(None) => true,
             Ok(Some(_)) => panic!("{key} was given out twice"),
             Err(error) => {
@@ -83,8 +79,8 @@ pub(crate) async fn conflicts_again(manager: &LockManager, key: &str) {
 }
 
 /// Somebody else holds the lock: whatever the answer, it is no lock.
-pub(crate) async fn is_not_given(manager: &LockManager, key: &str) {
-    match within(ANSWER, key, manager.lock(key).try_acquire()).await {
+pub(crate) async fn assert_not_granted(manager: &LockManager, key: &str) {
+    match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
         Ok(None) => {}
         Ok(Some(_)) => panic!("{key} was given out twice"),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
@@ -92,14 +88,14 @@ pub(crate) async fn is_not_given(manager: &LockManager, key: &str) {
 }
 
 /// A lease that is renewed ten times a second, so that what happens to it is noticed soon.
-pub(crate) async fn watched(manager: &LockManager, key: &str) -> LockGuard {
+pub(crate) async fn hold_with_fast_renewal(manager: &LockManager, key: &str) -> LockGuard {
     let request = manager.lock(key).ttl(Duration::from_secs(60));
     let request = request.renew_every(Duration::from_millis(100));
-    within(ANSWER, key, request.acquire()).await.unwrap()
+    within(CALL_LIMIT, key, request.acquire()).await.unwrap()
 }
 
 /// The lease is lost within `bound`; why.
-pub(crate) async fn is_lost(guard: &LockGuard, bound: Duration) -> LostReason {
+pub(crate) async fn assert_lost(guard: &LockGuard, bound: Duration) -> LostReason {
     let reason = within(bound, "the loss", guard.lease().lost()).await;
     assert!(!guard.lease().is_held());
     assert!(guard.lease().ensure_held().unwrap_err().is_lost());
@@ -109,7 +105,7 @@ pub(crate) async fn is_lost(guard: &LockGuard, bound: Duration) -> LostReason {
 /// Waits until no renewal was confirmed for so long.
 pub(crate) async fn until_not_renewed_for(lease: &Lease, time: Duration) {
     let (mut last, mut since) = (lease.remaining(), Instant::now());
-    eventually("renewals fail", LATE + time, async || {
+    eventually("renewals fail", TIMEOUT + time, async || {
         let before = std::mem::replace(&mut last, lease.remaining());
         if last > before {
             since = Instant::now();
@@ -121,21 +117,21 @@ pub(crate) async fn until_not_renewed_for(lease: &Lease, time: Duration) {
 
 /// Waits until nobody of `servers` has a lock any more.
 pub(crate) async fn until_no_lock_is_left(servers: &[RedisServer]) {
-    eventually("no lock is left on any server", LATE, async || {
-        servers.iter().all(|server| locks(server).is_empty())
+    eventually("no lock is left on any server", TIMEOUT, async || {
+        servers.iter().all(|server| lock_keys(server).is_empty())
     })
     .await;
 }
 
 /// The keys in the default namespace.
-pub(crate) fn locks(server: &RedisServer) -> Vec<String> {
+pub(crate) fn lock_keys(server: &RedisServer) -> Vec<String> {
     let mut keys = server.keys();
     keys.retain(|key| key.starts_with("lock:") && !key.starts_with("lock:distributed-lock:"));
     keys
 }
 
 /// A waiter whose re-checks are so rare that none of them is taken for a wake-up.
-pub(crate) fn waiting(manager: &LockManager, key: &str) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
+pub(crate) fn start_waiter(manager: &LockManager, key: &str) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let request = manager.lock(key).ttl(LONG).wait(LONG).backoff(min, max);
     spawn(request.acquire())
@@ -144,7 +140,7 @@ pub(crate) fn waiting(manager: &LockManager, key: &str) -> tokio::task::JoinHand
 /// Waits until `count` of the servers have a listener for the release of `key`.
 pub(crate) async fn until_subscribed(servers: &[&RedisServer], key: &str, count: usize) {
     let channel = format!("lock:distributed-lock:free:{key}");
-    eventually("a waiter is in the queue, or has subscribed", LATE, async || {
+    eventually("a waiter is in the queue, or has subscribed", TIMEOUT, async || {
         let listens = |server: &&&RedisServer| {
             !server.cli(&["PUBSUB", "NUMSUB", &channel]).ends_with("\n0") || server.queue_length(key) > 0
         };
@@ -154,12 +150,12 @@ pub(crate) async fn until_subscribed(servers: &[&RedisServer], key: &str, count:
 }
 
 /// One node with all slots: it refuses keys of several slots as a sharded server does.
-pub(crate) fn sharded() -> RedisServer {
+pub(crate) fn sharded_server() -> RedisServer {
     let server = RedisServer::start_with(|config| {
         config.cluster_node();
     });
     server.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
-    eventually_blocking("it serves all slots", LATE, || {
+    eventually_blocking("it serves all slots", TIMEOUT, || {
         server.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
     });
     let refused = server.try_cli(&["MSET", "a", "1", "b", "2"]).unwrap_err();

@@ -1,17 +1,17 @@
 //! `rediss://` with a custom certificate authority and client certificates.
 
 use lock_runtime::{LockError, LockManager, Tls};
-use lock_tests::{Authority, RedisServer, within};
+use lock_tests::{Authority, RedisServer, SOON, within};
 
-use crate::support::{ANSWER, SOON, works};
+use crate::support::{CALL_LIMIT, assert_acquires, start_waiter, until_subscribed};
 
-fn secure(server: &RedisServer) -> String {
+fn tls_url(server: &RedisServer) -> String {
     format!("rediss://127.0.0.1:{}", server.port())
 }
 
 async fn connect(url: &str, tls: Tls) -> Result<LockManager, LockError> {
     let builder = LockManager::builder().url(url).default_ttl(SOON).tls(tls);
-    within(ANSWER, "connect", builder.connect()).await
+    within(CALL_LIMIT, "connect", builder.connect()).await
 }
 
 /// What this client is told; in time, and about certificates.
@@ -23,7 +23,7 @@ async fn refused(url: &str, tls: Tls) -> LockError {
 }
 
 /// Trusts this authority, and shows a certificate of it.
-fn known(authority: &Authority) -> Tls {
+fn trusted_client(authority: &Authority) -> Tls {
     let identity = authority.identity(&["client"]);
     Tls::new()
         .ca(authority.pem())
@@ -34,8 +34,8 @@ fn known(authority: &Authority) -> Tls {
 async fn a_client_with_the_right_certificate_locks() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
-    let manager = connect(&secure(&server), known(&authority)).await.unwrap();
-    works(&manager, "job").await;
+    let manager = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
@@ -44,15 +44,17 @@ async fn a_server_that_asks_for_no_certificate_needs_only_its_authority() {
     let server = authority.server_with(|config| {
         config.set("tls-auth-clients", "no");
     });
-    let manager = connect(&secure(&server), Tls::new().ca(authority.pem())).await.unwrap();
-    works(&manager, "job").await;
+    let manager = connect(&tls_url(&server), Tls::new().ca(authority.pem()))
+        .await
+        .unwrap();
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn a_client_without_a_certificate_gets_an_error_that_says_so() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
-    refused(&secure(&server), Tls::new().ca(authority.pem())).await;
+    refused(&tls_url(&server), Tls::new().ca(authority.pem())).await;
 }
 
 #[tokio::test]
@@ -63,7 +65,7 @@ async fn a_client_with_a_certificate_of_another_authority_gets_an_error_that_say
     let tls = Tls::new()
         .ca(authority.pem())
         .client(identity.certificate, identity.key);
-    refused(&secure(&server), tls).await;
+    refused(&tls_url(&server), tls).await;
 }
 
 #[tokio::test]
@@ -72,7 +74,7 @@ async fn a_server_of_an_authority_that_is_not_trusted_is_refused() {
     let server = authority.server_for_known_clients();
     let identity = authority.identity(&["client"]);
     let tls = Tls::new().ca(another.pem()).client(identity.certificate, identity.key);
-    refused(&secure(&server), tls).await;
+    refused(&tls_url(&server), tls).await;
 }
 
 #[tokio::test]
@@ -81,7 +83,7 @@ async fn a_private_authority_is_trusted_in_place_of_the_machine_s_not_beside_it(
     // nothing is trusted without being named.
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
-    refused(&secure(&server), Tls::new()).await;
+    refused(&tls_url(&server), Tls::new()).await;
 }
 
 #[tokio::test]
@@ -90,7 +92,7 @@ async fn a_server_under_another_name_than_its_certificate_is_refused() {
     let server = authority.server_for_known_clients();
     // 127.0.0.1 as an IPv6 address, which stands in no certificate.
     let url = format!("rediss://[::ffff:127.0.0.1]:{}", server.port());
-    refused(&url, known(&authority)).await;
+    refused(&url, trusted_client(&authority)).await;
 }
 
 #[tokio::test]
@@ -100,13 +102,13 @@ async fn a_text_that_is_no_certificate_or_key_is_an_invalid_option() {
     let identity = authority.identity(&["client"]);
     let wrong = [
         Tls::new().ca("no certificate"),
-        known(&authority).client("no certificate", identity.key.clone()),
-        known(&authority).client(identity.certificate.clone(), "no key"),
+        trusted_client(&authority).client("no certificate", identity.key.clone()),
+        trusted_client(&authority).client(identity.certificate.clone(), "no key"),
     ];
     for tls in wrong {
-        let error = connect(&secure(&server), tls).await.unwrap_err();
-        let is_about_it = matches!(&error, LockError::InvalidOption { option, .. } if option.contains("tls"));
-        assert!(is_about_it, "{error:?}");
+        let error = connect(&tls_url(&server), tls).await.unwrap_err();
+        let is_expected = matches!(&error, LockError::InvalidOption { option, .. } if option.contains("tls"));
+        assert!(is_expected, "{error:?}");
         assert!(!error.to_string().contains("PRIVATE KEY"), "{error}");
     }
 }
@@ -118,29 +120,29 @@ async fn user_and_password_go_over_tls_too() {
     server.user("shop", "correct-horse", &["~*", "&*", "+@all"]);
     server.cli(&["ACL", "SETUSER", "default", "off"]);
     let url = format!("rediss://shop:correct-horse@127.0.0.1:{}/3", server.port());
-    let manager = connect(&url, known(&authority)).await.unwrap();
-    works(&manager, "job").await;
+    let manager = connect(&url, trusted_client(&authority)).await.unwrap();
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn each_member_of_a_redlock_group_may_have_tls() {
     let authority = Authority::new();
     let servers: Vec<_> = (0..3).map(|_| authority.server_for_known_clients()).collect();
-    let builder = LockManager::builder().redlock(servers.iter().map(secure));
-    let builder = builder.tls(known(&authority));
-    let manager = within(ANSWER, "connect", builder.connect()).await.unwrap();
-    works(&manager, "job").await;
+    let builder = LockManager::builder().redlock(servers.iter().map(tls_url));
+    let builder = builder.tls(trusted_client(&authority));
+    let manager = within(CALL_LIMIT, "connect", builder.connect()).await.unwrap();
+    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
 async fn a_waiter_is_woken_over_tls_too() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
-    let one = connect(&secure(&server), known(&authority)).await.unwrap();
-    let two = connect(&secure(&server), known(&authority)).await.unwrap();
+    let one = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
+    let two = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
     let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = crate::support::waiting(&two, "job");
-    crate::support::until_subscribed(&[&server], "job", 1).await;
+    let waiter = start_waiter(&two, "job");
+    until_subscribed(&[&server], "job", 1).await;
     guard.release().await.unwrap();
-    drop(within(ANSWER, "the waiter", waiter).await.unwrap().unwrap());
+    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
 }
