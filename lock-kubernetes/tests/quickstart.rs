@@ -23,7 +23,7 @@ fn check(holds: bool, what: &str) -> Result<(), Failure> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quickstart_runs_on_kubernetes() -> Result<(), Failure> {
+async fn quickstart_runs_on_kubernetes() -> Result<(), Failure> {
     let server = ApiServer::start();
     let replica = async |name| -> Result<_, Failure> {
         let config = Kubeconfig::read_from(server.admin_config("default"))?;

@@ -10,7 +10,7 @@ use lock_tests::traces::Traces;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_needs_password_and_permission_and_gets_new_tokens() {
+async fn login_needs_password_and_permission_and_renews_auth_token() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, "the key that signs tokens").unwrap();
     log_in_with("--auth-token=simple").await;
@@ -64,7 +64,7 @@ async fn log_in_with(tokens: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_verifies_the_server() {
+async fn tls_verifies_server_certificate() {
     let (authority, folder, port) = (Authority::new(), tempfile::tempdir().unwrap(), unused_port());
     let identity = authority.identity(&["localhost"]);
     let [certificate, key] = [("cert", identity.certificate), ("key", identity.key)].map(|(name, pem)| {
@@ -102,7 +102,7 @@ async fn full_quota_fails_new_calls_but_not_renewals_and_releases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_server_causes_a_warning() {
+async fn old_server_version_causes_warning() {
     let (traces, cluster) = (
         Traces::of_process(),
         EtcdCluster::start_program(&programs().join("old/etcd"), 1, &[]),
@@ -115,7 +115,7 @@ async fn old_server_causes_a_warning() {
 }
 
 #[tokio::test]
-async fn wrong_endpoints_fail_connect() {
+async fn invalid_endpoints_fail_connect() {
     let closed = format!("http://127.0.0.1:{}", unused_port());
     let connect = async |endpoints: &[&str]| EtcdStore::connect(endpoints.to_vec(), None).await.unwrap_err();
     assert_says(&connect(&[]).await, "is empty");

@@ -11,7 +11,7 @@ use lock_tests::{Proxy, eventually};
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_and_leases_survive_failure_of_the_member_in_use() {
+async fn calls_and_leases_survive_failure_of_connected_member() {
     let faults: [fn(&mut EtcdCluster, usize); 3] = [
         EtcdCluster::kill,
         |cluster, index| cluster.process(index).pause(),
@@ -35,7 +35,7 @@ async fn calls_and_leases_survive_failure_of_the_member_in_use() {
 
 /// Whether a leader that was paused revokes its leases is a race, so this test does it instead.
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_survives_revocation_by_a_former_leader() {
+async fn lock_survives_revocation_by_former_leader() {
     let mut cluster = EtcdCluster::start(3, &[]);
     let store = store(&cluster).await;
     store.try_acquire("a", "token", LONG).await.unwrap().unwrap();
@@ -52,7 +52,7 @@ async fn lock_survives_revocation_by_a_former_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_reports_loss_although_a_member_is_down() {
+async fn release_reports_missing_lock_although_member_is_down() {
     let cluster = EtcdCluster::start(1, &[]);
     let down = lock_tests::etcd::url(lock_tests::server::unused_port());
     let store = EtcdStore::connect([down, cluster.endpoints().remove(0)], None)
@@ -62,7 +62,7 @@ async fn release_reports_loss_although_a_member_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_that_is_cut_off_confirms_no_renewal() {
+async fn isolated_member_confirms_no_renewal() {
     let cluster = EtcdCluster::start(3, &[]);
     let leader = cluster.leader();
     let store = EtcdStore::connect([&cluster.endpoints()[leader]], None).await.unwrap();
@@ -73,7 +73,7 @@ async fn member_that_is_cut_off_confirms_no_renewal() {
 
 /// The delayed request is the one that moves the key to a lease with the new ttl.
 #[tokio::test(flavor = "multi_thread")]
-async fn late_renewal_does_not_shorten_a_later_one() {
+async fn late_renewal_does_not_shorten_later_one() {
     let cluster = EtcdCluster::start(1, &[]);
     let proxies = proxies(&cluster);
     let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);
@@ -96,7 +96,7 @@ async fn late_renewal_does_not_shorten_a_later_one() {
 
 /// A late copy may create the lock after its call was refused, and a repeated call would find it.
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_acquire_keeps_the_lease_of_its_late_copy() {
+async fn refused_acquire_keeps_lease_for_its_delayed_duplicate() {
     let cluster = EtcdCluster::start(1, &[]);
     let proxies = [(); 2].map(|()| Proxy::to_port(cluster.ports()[0]));
     let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);

@@ -11,7 +11,7 @@ use lock_tests::{drop_at_each_await, eventually, poll_until, until_renewed};
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_conforms_with_the_applications_client() {
+async fn single_member_conforms_with_existing_client() {
     let cluster = EtcdCluster::start(1, &[]);
     let connect = async || EtcdStore::from_client(Client::connect(cluster.endpoints(), None).await.unwrap()).await;
     check(async || connect().await.unwrap()).await.unwrap();
@@ -99,7 +99,7 @@ async fn call_and_takeover_each_take_three_round_trips() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_see_and_release_each_of_several_keys() {
+async fn multi_key_lock_can_be_inspected_and_force_released() {
     let cluster = EtcdCluster::start(1, &[]);
     let locks = manager(store(&cluster).await);
     let guard = locks.lock_all(["a", "b"]).acquire().await.unwrap();

@@ -20,7 +20,7 @@ async fn take_over(namespace: &Namespace, key: &str) -> Instant {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_foreign_lease_expires_after_its_duration_whatever_its_renew_time_says() {
+async fn foreign_lease_expires_after_duration_despite_skewed_renew_time() {
     let namespace = Namespace::new();
     let hour = secs(3_600);
     for (name, time) in [
@@ -40,7 +40,7 @@ async fn a_foreign_lease_expires_after_its_duration_whatever_its_renew_time_says
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_managed_fields_a_renewed_lease_stays_held_and_an_abandoned_one_expires() {
+async fn lease_without_managed_fields_expires_only_when_abandoned() {
     let namespace = Namespace::new();
     let (holder, other) = (namespace.store().await, namespace.store().await);
     holder.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
@@ -58,7 +58,7 @@ async fn without_managed_fields_a_renewed_lease_stays_held_and_an_abandoned_one_
 
 /// The patch is what a kube-scheduler writes when it stops, even after it has lost the Lease.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stray_release_by_another_client_does_not_admit_a_second_holder() {
+async fn stray_release_by_other_client_admits_no_second_holder() {
     let namespace = Namespace::new();
     let (holder, other) = (namespace.store().await, namespace.store().await);
     let stray_release = json!({ "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } });
@@ -80,7 +80,7 @@ async fn a_stray_release_by_another_client_does_not_admit_a_second_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stray_release_admits_nobody_after_the_api_server_has_merged_old_field_managers() {
+async fn stray_release_after_merged_field_managers_keeps_lease_held() {
     let namespace = Namespace::new();
     let (holder, other) = (namespace.store().await, namespace.store().await);
     holder.try_acquire("a", "token", secs(60)).await.unwrap().unwrap();
@@ -106,7 +106,7 @@ async fn a_stray_release_admits_nobody_after_the_api_server_has_merged_old_field
 
 /// That is how a Lease looks after the server's clock was set back.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_was_renewed_in_the_future_expires_after_its_duration() {
+async fn lease_renewed_in_future_expires_after_its_duration() {
     let namespace = Namespace::new();
     namespace
         .store()

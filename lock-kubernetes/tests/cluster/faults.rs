@@ -20,7 +20,7 @@ fn reply(code: u16) -> Response {
 /// A server that is starting denies requests only for a moment, which a test can miss. So here the
 /// permission is removed. A permanent error would end every waiting call.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denial_is_temporary_if_the_request_has_worked_before_or_the_server_was_down() {
+async fn denial_is_temporary_after_earlier_success_or_outage() {
     let namespace = Namespace::new();
     namespace.kubectl_with(&["apply", "-f-"], include_str!("../../examples/role.yaml"));
     namespace.until_allowed("my-controller", "get", "leases/my-controller");
@@ -46,7 +46,7 @@ async fn a_denial_is_temporary_if_the_request_has_worked_before_or_the_server_wa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_renewal_does_not_shorten_a_later_one() {
+async fn late_renewal_does_not_shorten_later_one() {
     let namespace = Namespace::new();
     let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (signals, is_first) = (
@@ -84,7 +84,7 @@ async fn late_renewal_does_not_shorten_a_later_one() {
 /// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
 /// before the request, so the response gets an earlier timestamp instead.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_creation_gets_a_larger_fencing_token_than_a_lease_that_came_and_went_meanwhile() {
+async fn slow_creation_gets_higher_fence_than_intervening_lease() {
     let namespace = Namespace::new();
     let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (signals, is_first) = (
@@ -123,7 +123,7 @@ async fn a_slow_creation_gets_a_larger_fencing_token_than_a_lease_that_came_and_
 
 /// kube does that by default after a 504.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_the_client_sends_twice_counts_once() {
+async fn duplicated_write_counts_once() {
     let namespace = Namespace::new();
     let repeat = async |real: kube::Client, request: Request| {
         let (head, body) = request.into_parts();
@@ -148,7 +148,7 @@ async fn a_write_that_the_client_sends_twice_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_that_a_proxy_ends_or_refuses_is_an_error_and_not_a_release() {
+async fn ended_or_refused_watch_is_error_and_not_release() {
     let namespace = Namespace::new();
     namespace
         .store()
@@ -174,7 +174,7 @@ async fn a_watch_that_a_proxy_ends_or_refuses_is_an_error_and_not_a_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_cannot_be_deleted_does_not_stop_the_cleanup() {
+async fn undeletable_lease_does_not_stop_cleanup() {
     let namespace = Namespace::new();
     let protect = async |real: kube::Client, request: Request| {
         let is_protected = request.method() == "DELETE" && request.uri().path().ends_with("/a");
@@ -198,7 +198,7 @@ async fn a_lease_that_cannot_be_deleted_does_not_stop_the_cleanup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn at_40_ms_one_call_of_a_crowd_wins_and_a_dropped_call_leaves_no_lock() {
+async fn distant_crowd_has_one_winner_and_dropped_call_leaves_no_lock() {
     let namespace = Namespace::new();
     let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
     let (store, _) = namespace
@@ -222,7 +222,7 @@ async fn at_40_ms_one_call_of_a_crowd_wins_and_a_dropped_call_leaves_no_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_survives_a_pool_full_of_dead_connections() {
+async fn lease_survives_pool_of_dead_connections() {
     let namespace = Namespace::new();
     let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
     let (client, _) = client(&namespace.server.config(proxy.port(), "", None)).await;
@@ -247,7 +247,7 @@ async fn a_lease_survives_a_pool_full_of_dead_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_server_gets_at_most_two_probes_a_second() {
+async fn slow_server_gets_at_most_two_probes_per_second() {
     let namespace = Namespace::new();
     let proxy = Proxy::to_port(namespace.server.port());
     let config = namespace.server.config(proxy.port(), "", None);

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, client, manager, secs};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kubectl_shows_the_holder_and_the_key() {
+async fn kubectl_shows_holder_and_key() {
     let namespace = Namespace::new();
     let _guard = namespace
         .manager("web-1:4711")
@@ -35,7 +35,7 @@ async fn kubectl_shows_the_holder_and_the_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_key_has_a_lease_of_its_own() {
+async fn unusual_keys_map_to_distinct_leases() {
     let namespace = Namespace::new();
     let locks = namespace.manager("web-1").await;
     let mut keys = Vec::from(["a", "A", "a.", ".", "..", "-", "a..b", "a-.b", "\0", "/?#%", "鍵"].map(str::to_owned));
@@ -52,7 +52,7 @@ async fn any_key_has_a_lease_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acquire_is_two_requests_and_a_renewal_or_a_release_is_one() {
+async fn acquire_takes_two_requests_and_renew_or_release_one() {
     let namespace = Namespace::new();
     let (store, requests) = namespace.store_with(&namespace.server.admin_config("")).await;
     let methods = || {
@@ -73,7 +73,7 @@ async fn an_acquire_is_two_requests_and_a_renewal_or_a_release_is_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_keeps_what_others_add_to_its_lease_and_loses_a_deleted_one() {
+async fn renewal_keeps_foreign_labels_and_detects_deleted_lease() {
     let namespace = Namespace::new();
     let guard = namespace
         .manager("web-1")
@@ -94,7 +94,7 @@ async fn a_holder_keeps_what_others_add_to_its_lease_and_loses_a_deleted_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fencing_tokens_increase_after_etcd_is_restored_from_a_backup() {
+async fn fences_increase_after_etcd_restore() {
     let mut server = ApiServer::start();
     let config = server.admin_config("default");
     let next_fence = async || {
@@ -116,7 +116,7 @@ async fn fencing_tokens_increase_after_etcd_is_restored_from_a_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_wakes_a_waiter_that_would_not_poll_for_minutes() {
+async fn watch_wakes_waiter_with_long_backoff() {
     let namespace = Namespace::new();
     let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
     let (store, requests) = namespace
@@ -142,7 +142,7 @@ async fn a_watch_wakes_a_waiter_that_would_not_poll_for_minutes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unused_leases_that_we_created_are_deleted_and_no_others() {
+async fn cleanup_deletes_only_our_unused_leases() {
     let namespace = Namespace::new();
     namespace.create_empty_lease("foreign");
     namespace

@@ -19,7 +19,7 @@ use lock_runtime::store::conformance;
 use crate::support::Namespace;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_conforms() {
+async fn lease_store_passes_conformance_suite() {
     let namespace = Namespace::new();
     conformance::check(async || namespace.store().await).await.unwrap();
 }

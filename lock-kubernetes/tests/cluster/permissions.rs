@@ -46,7 +46,7 @@ fn follow_advice(namespace: &Namespace, error: &str) {
 }
 
 #[test]
-fn the_example_controller_elects_a_leader_with_exactly_its_role() {
+fn example_controller_elects_leader_with_minimal_role() {
     let namespace = Namespace::new();
     let config = account_without(&namespace, "nothing");
     let start = || {
@@ -85,7 +85,7 @@ fn the_example_controller_elects_a_leader_with_exactly_its_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_permission_is_an_error_whose_command_grants_it() {
+async fn missing_permission_error_suggests_command_that_grants_it() {
     for verb in ["get", "create", "update"] {
         let namespace = Namespace::new();
         let locks = manager(
@@ -103,7 +103,7 @@ async fn a_missing_permission_is_an_error_whose_command_grants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_learns_of_a_missing_permission_at_once_and_each_account_gets_its_own_advice() {
+async fn standby_reports_missing_permission_with_advice_for_its_account() {
     let namespace = Namespace::new();
     let _guard = namespace
         .manager("leader")
@@ -122,7 +122,7 @@ async fn a_standby_learns_of_a_missing_permission_at_once_and_each_account_gets_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_watch_a_waiter_warns_and_polls() {
+async fn waiter_without_watch_permission_warns_and_polls() {
     let (traces, namespace) = (Traces::of_process(), Namespace::new());
     let locks = manager(
         namespace.store_with(&account_without(&namespace, "watch")).await.0,
@@ -142,7 +142,7 @@ async fn without_watch_a_waiter_warns_and_polls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_list_and_delete_many_leases_cause_a_warning() {
+async fn many_leases_without_list_permission_cause_warning() {
     let (traces, namespace) = (Traces::of_process(), Namespace::new());
     let locks = manager(
         namespace
@@ -171,7 +171,7 @@ async fn until_warned(traces: &Traces, namespace: &Namespace, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_invalid_or_terminating_namespace_and_a_wrong_token_are_explained() {
+async fn errors_explain_bad_namespace_or_token() {
     let namespace = Namespace::new();
     let server = &namespace.server;
     let in_namespace = async |name: &str, token| {
@@ -200,7 +200,7 @@ async fn a_missing_invalid_or_terminating_namespace_and_a_wrong_token_are_explai
 }
 
 #[test]
-fn the_readme_shows_the_tested_role() {
+fn readme_shows_tested_role() {
     let rule = &ROLE[ROLE.find("rules:").unwrap()..ROLE.rfind("---").unwrap()];
     assert!(include_str!("../../README.md").contains(rule));
 }

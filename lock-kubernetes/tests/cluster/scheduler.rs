@@ -9,7 +9,7 @@ use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 const NAME: &str = "scheduler";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_or_a_kill() {
+async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
     let namespace = Namespace::new();
     let holder = || {
         namespace.lease(NAME)["spec"]["holderIdentity"]
@@ -71,7 +71,7 @@ async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_o
 
 /// The scheduler gives up after 19 s, and then tries to release the Lease for another 19 s.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_late_release_of_a_scheduler_that_was_cut_off_does_not_admit_two_of_us() {
+async fn late_release_by_isolated_scheduler_admits_no_second_holder() {
     let namespace = Namespace::new();
     let holder = || namespace.lease(NAME)["spec"]["holderIdentity"].clone();
     let proxy = Proxy::to_port(namespace.server.port());

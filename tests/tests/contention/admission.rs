@@ -12,7 +12,7 @@ use lock_tests::{
 use crate::support::{LONG, ms, polling_request, request, start_waiter};
 
 #[tokio::test]
-async fn five_hundred_calls_that_wait_for_a_distant_replica_all_run() {
+async fn burst_of_calls_succeeds_with_distant_replica() {
     let replication = Replication::start(1);
     let proxy = Proxy::with_rtt(replication.master.port(), ms(80));
     let builder = LockManager::builder().url(proxy.url()).min_replicas(1);
@@ -24,7 +24,7 @@ async fn five_hundred_calls_that_wait_for_a_distant_replica_all_run() {
 }
 
 #[tokio::test]
-async fn repeats_of_a_large_result_share_one_copy() {
+async fn concurrent_reads_of_large_cached_result_share_one_reply() {
     const SIZE: usize = 1_000_000;
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(100));
@@ -50,7 +50,7 @@ async fn repeats_of_a_large_result_share_one_copy() {
 
 /// The result is stored before, between and after the waiter's requests.
 #[tokio::test]
-async fn a_distant_waiter_gets_a_result_whose_lock_stays_held() {
+async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
     const RTT: u64 = 100;
     let run = async |topology| {
         let fixture = Fixture::remote(topology, ms(RTT)).await;
@@ -82,7 +82,7 @@ async fn a_distant_waiter_gets_a_result_whose_lock_stays_held() {
 }
 
 #[tokio::test]
-async fn a_cached_result_does_not_wait_behind_a_call_without_once() {
+async fn cached_result_does_not_wait_behind_plain_waiter() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
         let call = async |value: u8| {
@@ -101,7 +101,7 @@ async fn a_cached_result_does_not_wait_behind_a_call_without_once() {
 }
 
 #[tokio::test]
-async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
+async fn later_call_with_more_permits_does_not_overtake() {
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let first = request(locks).permits(2).acquire().await.unwrap();
@@ -119,7 +119,7 @@ async fn a_later_call_with_more_permits_does_not_pass_an_older_one() {
 }
 
 #[tokio::test]
-async fn a_holder_with_one_permit_admits_calls_with_more() {
+async fn holder_with_one_permit_admits_calls_with_more() {
     each_backend(async |fixture: Fixture| {
         let mut holders = vec![request(fixture.manager()).permits(1).acquire().await.unwrap()];
         for _ in 0..3 {

@@ -37,7 +37,7 @@ fn longest_row(holds: &[Hold]) -> usize {
 }
 
 #[tokio::test]
-async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() {
+async fn busy_process_overtakes_single_waiter_only_by_bounded_count() {
     // With an empty body, the many waiters have dozens of holds before a request of the single one
     // has reached the server.
     let holds = crowd_and_single("1", 10).await;

@@ -41,7 +41,7 @@ fn readers(locks: &LockManager, count: usize) -> Vec<Waiter> {
 }
 
 #[tokio::test]
-async fn readers_are_admitted_together() {
+async fn waiting_readers_are_admitted_together() {
     for topology in SERVERS {
         let fixture = with_high_latency(topology).await;
         let writer = hold(fixture.manager()).await;
@@ -55,7 +55,7 @@ async fn readers_are_admitted_together() {
 }
 
 #[tokio::test]
-async fn free_permits_are_filled_together_and_no_more() {
+async fn waiters_fill_all_free_permits_together() {
     const PERMITS: usize = 120;
     for topology in SERVERS {
         let fixture = with_high_latency(topology).await;
@@ -79,7 +79,7 @@ async fn free_permits_are_filled_together_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
+async fn writer_runs_between_earlier_and_later_readers() {
     // Not in memory, where a writer may get a free lock before anybody who waits.
     for topology in SERVERS {
         let fixture = Fixture::remote(topology, ms(5)).await;
@@ -105,7 +105,7 @@ async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
 
 /// The next writer sends its request only with the release, so the server does not know it yet.
 #[tokio::test]
-async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
+async fn reader_does_not_overtake_writers_of_own_process() {
     const WRITERS: u32 = 12;
     let fixture = with_high_latency(Topology::Postgres).await;
     let trial = async |number: u32| {
@@ -131,7 +131,7 @@ async fn a_reader_passes_no_earlier_writer_of_its_own_process() {
 }
 
 #[tokio::test]
-async fn all_callers_of_once_get_its_result_together() {
+async fn all_waiters_of_once_get_result_together() {
     for topology in SERVERS {
         let fixture = with_high_latency(topology).await;
         let runs = AtomicU32::new(0);
@@ -156,7 +156,7 @@ async fn all_callers_of_once_get_its_result_together() {
 }
 
 #[tokio::test]
-async fn every_waiting_process_reads_a_result_without_getting_the_lock() {
+async fn waiting_processes_read_cached_result_without_acquiring() {
     each_backend(async |fixture| {
         let third = fixture.builder().connect().await.unwrap();
         let (finish, finished) = oneshot::channel::<()>();
@@ -176,7 +176,7 @@ async fn every_waiting_process_reads_a_result_without_getting_the_lock() {
 }
 
 #[tokio::test]
-async fn calls_with_one_busy_key_in_common_have_one_position_on_the_server() {
+async fn multi_key_calls_with_common_busy_key_share_queue_position() {
     each_backend(async |fixture| {
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
         let transfer = |account: usize| locks.lock_all([format!("account:{account}"), "job".to_owned()]);
@@ -202,7 +202,7 @@ async fn calls_with_one_busy_key_in_common_have_one_position_on_the_server() {
 }
 
 #[tokio::test]
-async fn a_call_that_waits_for_another_key_does_not_delay_those_behind_it() {
+async fn waiter_blocked_on_second_key_delays_no_later_waiter() {
     each_backend(async |fixture| {
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
         let other = fixture.manager().lock("other").acquire().await.unwrap();
@@ -218,7 +218,7 @@ async fn a_call_that_waits_for_another_key_does_not_delay_those_behind_it() {
 }
 
 #[tokio::test]
-async fn replays_of_a_result_do_not_cost_a_plain_waiter_its_position() {
+async fn cached_result_reads_keep_plain_waiters_queue_position() {
     // Each poll of a waiter on PostgreSQL is like a notification.
     let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
@@ -247,7 +247,7 @@ async fn replays_of_a_result_do_not_cost_a_plain_waiter_its_position() {
 }
 
 #[tokio::test]
-async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
+async fn multi_key_waiters_all_send_requests_during_outage() {
     let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
     let (locks, proxy) = (fixture.another_manager(), &fixture.proxies()[0]);
     let _holder = hold(fixture.manager()).await;
@@ -264,7 +264,7 @@ async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
 }
 
 #[tokio::test]
-async fn readers_of_several_keys_have_one_position_and_are_admitted_together() {
+async fn multi_key_readers_share_position_and_are_admitted_together() {
     for topology in SERVERS {
         let fixture = with_high_latency(topology).await;
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
@@ -287,7 +287,7 @@ async fn readers_of_several_keys_have_one_position_and_are_admitted_together() {
 }
 
 #[tokio::test]
-async fn concurrent_calls_get_growing_fences_for_each_key() {
+async fn concurrent_calls_get_increasing_fences_per_key() {
     let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
     let (locks, server) = (fixture.manager(), fixture.server().unwrap());
     let call = async |key: usize| {
@@ -303,7 +303,7 @@ async fn concurrent_calls_get_growing_fences_for_each_key() {
 }
 
 #[tokio::test]
-async fn a_conflict_takes_one_round_trip() {
+async fn conflict_takes_one_round_trip() {
     let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     // Loads the script of an old server.
@@ -319,7 +319,7 @@ async fn a_conflict_takes_one_round_trip() {
 }
 
 #[tokio::test]
-async fn a_caller_that_hangs_up_costs_one_release_for_each_key() {
+async fn cancelled_acquire_sends_one_release_per_key() {
     let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     let requests = |round: &str| {

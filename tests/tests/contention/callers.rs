@@ -50,7 +50,7 @@ async fn body(section: &CriticalSection) {
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
+async fn non_waiting_calls_return_at_once_despite_many_waiters() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -79,7 +79,7 @@ async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_policies_side_by_side_run_one_body_at_a_time() {
+async fn mixed_policies_run_one_body_at_a_time() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let managers = [manager(&fixture, hand_off).await, manager(&fixture, hand_off).await];
@@ -119,7 +119,7 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_run_beside_waiters_and_never_with_them() {
+async fn jobs_and_waiters_both_progress_without_overlap() {
     const CALLS: u32 = 15;
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {

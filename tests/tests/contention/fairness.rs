@@ -49,14 +49,14 @@ fn spread(counts: &[usize]) -> usize {
 }
 
 #[tokio::test]
-async fn without_hand_off_processes_get_the_lock_equally_often() {
+async fn processes_get_equal_shares_without_hand_off() {
     let holds = together(false).await;
     let counts = counts(&holds);
     assert!(spread(&counts) <= 15, "{counts:?}");
 }
 
 #[tokio::test]
-async fn with_hand_off_processes_get_the_lock_equally_often() {
+async fn processes_get_equal_shares_with_hand_off() {
     let mut turns = together(true).await;
     // How many holds fit into a turn depends on the processor time that its process gets.
     turns.dedup_by_key(|hold| hold.process);
@@ -87,7 +87,7 @@ async fn served_as(fixture: &Fixture, hand_off: bool, arrivals: &[usize], expect
 }
 
 #[tokio::test]
-async fn one_waiter_of_each_process_is_served_in_the_order_in_which_they_came() {
+async fn processes_acquire_in_arrival_order() {
     let fixture = Fixture::redis().await;
     for hand_off in [true, false] {
         for arrivals in [[0, 1, 2, 3], [3, 1, 0, 2]] {
@@ -97,7 +97,7 @@ async fn one_waiter_of_each_process_is_served_in_the_order_in_which_they_came() 
 }
 
 #[tokio::test]
-async fn with_hand_off_the_waiters_of_a_process_may_go_together_and_the_next_process_follows() {
+async fn hand_off_keeps_local_order_and_admits_next_process() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let (one, two) = (manager(&fixture, true).await, manager(&fixture, true).await);

@@ -46,7 +46,7 @@ async fn a_foreign_client_that_releases_without_a_message_does_not_block_the_wai
 }
 
 #[tokio::test]
-async fn a_foreign_lock_without_a_ttl_is_waited_for_until_it_is_deleted() {
+async fn waiters_acquire_after_foreign_lock_without_ttl_is_deleted() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["SET", "lock:job", "foreign"]);
@@ -83,7 +83,7 @@ async fn a_foreign_lock_that_expires_wakes_the_waiters() {
 }
 
 #[tokio::test]
-async fn a_foreign_client_cannot_take_what_we_hold_however_often_it_is_passed_on() {
+async fn foreign_client_cannot_acquire_during_hand_offs() {
     const MANY: usize = 40;
     let server = Arc::new(RedisServer::start());
     let locks = connect(&server).await;
@@ -154,7 +154,7 @@ impl Resource {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
+async fn foreign_client_and_waiters_both_progress_without_overlap() {
     let server = Arc::new(RedisServer::start());
     let shared: Arc<Resource> = Arc::default();
     let connect = || LockManager::builder().url(server.url()).namespace("").connect();
@@ -191,7 +191,7 @@ async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_is_an_error_forevery_caller_and_is_left_alone() {
+async fn key_of_wrong_type_fails_all_waiters_and_stays_unchanged() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["RPUSH", "lock:job", "a"]);

@@ -55,7 +55,7 @@ fn assert_no_token_returns(tokens: &[String]) {
 }
 
 #[tokio::test]
-async fn a_lease_has_at_most_64_holds() {
+async fn lease_serves_at_most_64_holds() {
     let tokens = tokens(true, 300, Duration::ZERO).await;
     assert_no_token_returns(&tokens);
     let runs = runs(&tokens);
@@ -66,7 +66,7 @@ async fn a_lease_has_at_most_64_holds() {
 }
 
 #[tokio::test]
-async fn a_lease_is_handed_on_for_at_most_a_tenth_of_a_second() {
+async fn lease_is_handed_off_for_at_most_100_ms() {
     let tokens = tokens(true, 24, ms(30)).await;
     assert_no_token_returns(&tokens);
     let runs = runs(&tokens);
@@ -77,14 +77,14 @@ async fn a_lease_is_handed_on_for_at_most_a_tenth_of_a_second() {
 }
 
 #[tokio::test]
-async fn without_hand_off_each_hold_has_a_token_of_its_own() {
+async fn each_hold_has_own_token_without_hand_off() {
     let tokens = tokens(false, 50, Duration::ZERO).await;
     assert_no_token_returns(&tokens);
     assert_eq!(runs(&tokens), [1; 50]);
 }
 
 #[tokio::test]
-async fn a_lease_is_not_handed_off_to_a_caller_that_came_after_its_grant() {
+async fn lease_is_not_handed_off_to_call_after_grant() {
     let fixture = Fixture::redis().await;
     let locks = manager(&fixture, true).await;
     let server = fixture.server().unwrap();
@@ -103,7 +103,7 @@ async fn a_lease_is_not_handed_off_to_a_caller_that_came_after_its_grant() {
 }
 
 #[tokio::test]
-async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_waiter_that_has_left() {
+async fn late_call_does_not_inherit_stale_fence_of_cancelled_waiter() {
     let fixture = Fixture::redis().await;
     let (locks, other) = (manager(&fixture, true).await, fixture.another_manager());
     let server = fixture.server().unwrap();
@@ -156,7 +156,7 @@ async fn after_hand_offs(
 }
 
 #[tokio::test]
-async fn the_present_holder_learns_of_its_loss_on_time_when_the_server_dies_after_hand_offs() {
+async fn handed_off_lease_expires_on_time_when_server_dies() {
     let ttl = Duration::from_secs(3);
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
@@ -178,8 +178,7 @@ async fn the_present_holder_learns_of_its_loss_on_time_when_the_server_dies_afte
 }
 
 #[tokio::test]
-async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs_and_the_next_gets_a_lease_of_its_own()
-{
+async fn lost_lease_is_not_handed_off_again() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(4)).await;
@@ -209,7 +208,7 @@ async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_for_whoever_has_it_after_hand_offs() {
+async fn handed_off_lease_is_renewed() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let ttl = ms(1500);
@@ -261,7 +260,7 @@ async fn enter_until_drop(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_handed_on_when_all_that_the_body_had_is_gone() {
+async fn hand_off_waits_until_parameters_are_dropped() {
     const WAITERS: usize = 30;
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
@@ -290,7 +289,7 @@ async fn a_lease_is_handed_on_when_all_that_the_body_had_is_gone() {
 }
 
 #[tokio::test]
-async fn a_lease_that_was_handed_off_is_free_when_the_last_holder_has_finished() {
+async fn last_holder_of_handed_off_lease_frees_lock() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(5)).await;

@@ -53,7 +53,7 @@ async fn assert_idle(url: &str) {
 
 /// One test for all topologies, so that they share the window.
 #[tokio::test]
-async fn an_idle_program_wakes_at_most_once_a_second() {
+async fn idle_process_wakes_at_most_once_per_second() {
     let (server, sentinels) = (RedisServer::start(), SentinelGroup::start());
     let (cluster, redlock) = (ClusterGroup::start(), RedlockGroup::start(5));
     let urls = [

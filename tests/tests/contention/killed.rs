@@ -42,7 +42,7 @@ async fn killed_at_the_front(often: &str, behind: fn(&LockManager) -> LockReques
 }
 
 #[tokio::test]
-async fn a_process_killed_while_it_is_the_next_waiter_delays_the_others_little() {
+async fn killed_first_waiter_delays_others_briefly() {
     killed_at_the_front("usual", polling_request).await;
 }
 
@@ -57,7 +57,7 @@ async fn a_killed_next_waiter_delays_little_also_if_the_others_check_seldom() {
 }
 
 #[tokio::test]
-async fn several_killed_waiters_delay_the_others_little_each() {
+async fn each_killed_waiter_delays_others_briefly() {
     const DEAD: u32 = 3;
     let server = RedisServer::start();
     let (holder, locks) = (connect(&server).await, connect(&server).await);
@@ -85,7 +85,7 @@ async fn several_killed_waiters_delay_the_others_little_each() {
 }
 
 #[tokio::test]
-async fn a_process_killed_while_it_holds_costs_its_ttl() {
+async fn waiters_acquire_after_ttl_of_killed_holder() {
     let ttl = Duration::from_secs(2);
     let server = RedisServer::start();
     let locks = connect(&server).await;
@@ -106,7 +106,7 @@ async fn a_process_killed_while_it_holds_costs_its_ttl() {
 }
 
 #[tokio::test]
-async fn a_process_killed_in_the_moment_when_it_is_given_the_lock_costs_the_others_little() {
+async fn waiter_killed_during_grant_delays_others_briefly() {
     let server = RedisServer::start();
     let (holder, locks) = (connect(&server).await, connect(&server).await);
     let guard = hold(&holder).await;
@@ -147,7 +147,7 @@ async fn when_the_caller_that_came_first_gives_up_the_others_go_on() {
 }
 
 #[tokio::test]
-async fn when_the_task_of_the_caller_that_came_first_is_aborted_the_others_go_on() {
+async fn aborting_first_waiter_during_release_blocks_no_other() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -189,7 +189,7 @@ async fn when_the_task_of_the_caller_that_came_first_is_aborted_the_others_go_on
 }
 
 #[tokio::test]
-async fn when_the_runtime_of_the_caller_that_came_first_ends_the_others_go_on() {
+async fn dropping_runtime_of_first_waiter_blocks_no_other() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
@@ -225,7 +225,7 @@ async fn when_the_runtime_of_the_caller_that_came_first_ends_the_others_go_on() 
 }
 
 #[tokio::test]
-async fn a_caller_that_is_not_polled_any_more_lets_the_others_go_on_when_it_is_dropped() {
+async fn dropping_unpolled_first_waiter_unblocks_others() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

@@ -83,7 +83,7 @@ const DELETE: &[&str] = &["DEL", "lock:job"];
 const STEAL: &[&str] = &["SET", "lock:job", "thief", "PX", "1500"];
 
 #[tokio::test]
-async fn the_others_go_on_after_flushall() {
+async fn waiters_acquire_after_holder_loses_lease() {
     lost_by(FLUSH, true, true).await;
     lost_by(FLUSH, false, true).await;
 }
@@ -115,7 +115,7 @@ async fn without_hand_off_the_others_go_on_also_while_the_holder_of_a_lost_lease
 }
 
 #[tokio::test]
-async fn a_body_that_goes_on_after_its_lease_was_lost_does_not_keep_others_of_its_process_waiting() {
+async fn body_with_lost_lease_does_not_block_local_waiters() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let section = CriticalSection::default();
@@ -145,7 +145,7 @@ async fn a_body_that_goes_on_after_its_lease_was_lost_does_not_keep_others_of_it
 }
 
 #[tokio::test]
-async fn no_waiter_gets_the_lock_while_a_foreign_client_that_replaced_the_holder_has_it() {
+async fn waiters_do_not_acquire_while_foreign_client_replaces_holder() {
     let scene = scene(Fixture::redis().await, true).await;
     let server = scene.fixture.server().unwrap();
     server.cli(&["SET", "lock:job", "thief", "PX", "600000"]);
@@ -167,7 +167,7 @@ async fn no_waiter_gets_the_lock_while_a_foreign_client_that_replaced_the_holder
 }
 
 #[tokio::test]
-async fn the_others_go_on_after_an_operator_freed_the_lock() {
+async fn waiters_acquire_after_forced_release() {
     for hand_off in [true, false] {
         let scene = scene(Fixture::redis().await, hand_off).await;
         assert!(scene.fixture.another_manager().force_release("job").await.unwrap());
@@ -176,7 +176,7 @@ async fn the_others_go_on_after_an_operator_freed_the_lock() {
 }
 
 #[tokio::test]
-async fn the_others_go_on_when_the_server_comes_back_empty() {
+async fn waiters_acquire_after_server_restarts_empty() {
     for hand_off in [true, false] {
         let mut server = RedisServer::start();
         let connect = || LockManager::builder().url(server.url()).hand_off(hand_off).connect();
@@ -197,7 +197,7 @@ async fn the_others_go_on_when_the_server_comes_back_empty() {
 }
 
 #[tokio::test]
-async fn waiters_that_the_server_forgot_join_its_queue_again() {
+async fn waiters_acquire_after_wait_queue_is_deleted() {
     let server = RedisServer::start();
     let connect = || LockManager::connect(server.url());
     let (holder, one, two) = (

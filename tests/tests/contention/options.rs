@@ -51,7 +51,7 @@ async fn acquire_in_turn(
 }
 
 #[tokio::test]
-async fn the_remaining_time_is_right_from_the_first_moment() {
+async fn each_waiter_starts_with_validity_of_own_ttl() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             println!("on {}, hand-off: {hand_off}", fixture.name());
@@ -72,7 +72,7 @@ async fn the_remaining_time_is_right_from_the_first_moment() {
 }
 
 #[tokio::test]
-async fn a_waiters_lease_has_its_own_ttl_soon_after_it_began() {
+async fn waiters_lease_soon_reaches_its_full_ttl() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -120,7 +120,7 @@ async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_never_renewed_has_its_whole_ttl_however_long_its_caller_waited() {
+async fn unrenewed_lease_gets_full_ttl_after_long_wait() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let ttl = ms(1000);
@@ -168,7 +168,7 @@ async fn the_server_knows_the_ttl_of_the_present_holder() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_never_renewed_ends_after_its_ttl_also_behind_others() {
+async fn unrenewed_lease_expires_despite_renewing_previous_holder() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
@@ -191,7 +191,7 @@ async fn a_lease_that_is_never_renewed_ends_after_its_ttl_also_behind_others() {
 }
 
 #[tokio::test]
-async fn max_hold_counts_from_the_hold_of_its_own() {
+async fn max_hold_counts_from_start_of_own_hold() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
@@ -220,7 +220,7 @@ async fn max_hold_counts_from_the_hold_of_its_own() {
 }
 
 #[tokio::test]
-async fn no_max_hold_is_taken_over_from_the_hold_before() {
+async fn waiter_does_not_inherit_max_hold() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
@@ -241,7 +241,7 @@ async fn no_max_hold_is_taken_over_from_the_hold_before() {
 }
 
 #[tokio::test]
-async fn hold_at_least_keeps_the_lock_from_waiters_of_the_same_process_too() {
+async fn hold_at_least_also_blocks_local_waiters() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let least = ms(900);
@@ -274,7 +274,7 @@ async fn hold_at_least_keeps_the_lock_from_waiters_of_the_same_process_too() {
 }
 
 #[tokio::test]
-async fn hold_at_least_of_one_call_does_not_count_for_the_next() {
+async fn waiter_does_not_inherit_hold_at_least() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

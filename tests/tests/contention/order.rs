@@ -21,7 +21,7 @@ async fn kept(fixture: &Fixture, locks: &LockManager, holder: &LockManager) {
 }
 
 #[tokio::test]
-async fn waiters_are_served_in_the_order_in_which_they_came_when_another_process_releases() {
+async fn waiters_acquire_in_arrival_order() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -43,7 +43,7 @@ async fn waiters_are_served_in_the_order_in_which_they_came_when_their_own_proce
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_released_lock_is_reserved_for_a_waiter_that_takes_it_itself() {
+async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
     let fixture = Fixture::redis().await;
     let (one, two) = (fixture.manager(), fixture.another_manager());
     for waits in [one.lock("job").shared(), one.lock_all(["job", "other"])] {
@@ -82,7 +82,7 @@ async fn the_order_is_kept_when_several_threads_run_the_waiters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_that_come_while_one_waits_keep_their_order() {
+async fn calls_that_join_queued_waiter_keep_arrival_order() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -99,7 +99,7 @@ async fn callers_that_come_while_one_waits_keep_their_order() {
 }
 
 #[tokio::test]
-async fn a_caller_that_releases_and_acquires_again_comes_after_the_waiters() {
+async fn reacquiring_holder_queues_behind_waiters() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -117,7 +117,7 @@ async fn a_caller_that_releases_and_acquires_again_comes_after_the_waiters() {
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_wait_gets_no_lock_while_others_wait() {
+async fn try_acquire_does_not_overtake_waiter() {
     let fixture = Fixture::redis().await;
     for hand_off in [true, false] {
         let locks = manager(&fixture, hand_off).await;
@@ -135,7 +135,7 @@ async fn a_call_that_does_not_wait_gets_no_lock_while_others_wait() {
 }
 
 #[tokio::test]
-async fn the_order_is_kept_when_some_in_the_middle_give_up() {
+async fn order_survives_cancelled_waiters() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;

@@ -33,7 +33,7 @@ async fn assert_round_trips(what: &str, fixture: &Fixture, expected: u128, call:
 }
 
 #[tokio::test]
-async fn a_call_that_may_wait_takes_one_round_trip_in_every_mode() {
+async fn waiting_call_takes_one_round_trip_in_every_mode() {
     on_each_server(async |fixture| {
         let locks = fixture.manager();
         for (mode, request) in [
@@ -50,7 +50,7 @@ async fn a_call_that_may_wait_takes_one_round_trip_in_every_mode() {
 }
 
 #[tokio::test]
-async fn once_takes_two_round_trips_for_its_first_run_and_one_for_a_repeat() {
+async fn once_takes_two_round_trips_and_repeat_takes_one() {
     on_each_server(async |fixture| {
         let (locks, runs) = (fixture.manager(), AtomicU32::new(0));
         let call = async |number: u32| {
@@ -83,7 +83,7 @@ async fn queueing(#[state] locks: &LockManager) -> Result<Outcome<()>, LockError
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_wait_for_its_lock_waits_for_its_release() {
+async fn non_waiting_call_also_awaits_its_release() {
     on_each_server(async |fixture| {
         let locks = fixture.manager();
         assert_round_trips("fail", fixture, 2, async || failing(locks).await.unwrap()).await;
@@ -95,7 +95,7 @@ async fn a_call_that_does_not_wait_for_its_lock_waits_for_its_release() {
 }
 
 #[tokio::test]
-async fn with_wait_for_release_every_call_waits_for_its_release() {
+async fn wait_for_release_adds_one_round_trip() {
     on_each_server(async |fixture| {
         let locks = fixture.builder().wait_for_release(true).connect().await.unwrap();
         let call = async || locks.lock("job").wait(LONG).run(async {}).await.unwrap();

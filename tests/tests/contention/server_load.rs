@@ -43,7 +43,7 @@ async fn cost(server: &RedisServer, locks: &LockManager, waiters: usize, seldom:
 }
 
 #[tokio::test]
-async fn a_hundred_times_as_many_waiters_cost_the_server_nothing_more() {
+async fn script_count_does_not_grow_with_waiters() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let holder = LockManager::connect(&server.url()).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_hundred_times_as_many_waiters_cost_the_server_nothing_more() {
 }
 
 #[tokio::test]
-async fn an_acquire_costs_no_more_commands_when_more_wait() {
+async fn scripts_per_acquire_stay_bounded_under_contention() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     for hand_off in [false, true] {
@@ -83,7 +83,7 @@ async fn an_acquire_costs_no_more_commands_when_more_wait() {
 }
 
 #[tokio::test]
-async fn a_call_without_waiters_leaves_the_queue_alone() {
+async fn uncontended_call_does_not_write_to_wait_queue() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     // Until the scripts are known, and the connections are there.

@@ -55,7 +55,7 @@ async fn all_waiters_are_refused_at_once_and_nothing_is_left_behind() {
 }
 
 #[tokio::test]
-async fn the_running_body_gets_its_grace_and_no_waiter_gets_the_lock_after_it() {
+async fn shutdown_lets_running_body_finish_and_admits_no_waiter() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let section = CriticalSection::default();
@@ -93,7 +93,7 @@ async fn the_running_body_gets_its_grace_and_no_waiter_gets_the_lock_after_it() 
 }
 
 #[tokio::test]
-async fn waiters_of_other_processes_are_served_when_one_shuts_down() {
+async fn shutdown_refuses_own_waiters_and_leaves_others_queued() {
     each_backend(async |fixture: Fixture| {
         let (ends, stays) = (manager(&fixture, true).await, manager(&fixture, true).await);
         let guard = hold(fixture.another_manager()).await;
@@ -122,7 +122,7 @@ async fn waiters_of_other_processes_are_served_when_one_shuts_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shutdown_in_the_middle_of_hand_offs_leaves_the_lock_free() {
+async fn shutdown_during_hand_offs_leaves_lock_free() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;

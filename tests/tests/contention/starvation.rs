@@ -51,13 +51,13 @@ async fn four_busy_keys(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn a_call_for_four_busy_keys_has_its_turn() {
+async fn call_for_four_busy_keys_does_not_starve() {
     each_backend(four_busy_keys).await;
     four_busy_keys(Fixture::remote(Topology::Cluster, ms(2)).await).await;
 }
 
 #[tokio::test]
-async fn a_reserved_key_does_not_deadlock_the_holder_of_another_one() {
+async fn reserved_key_does_not_deadlock_nested_call() {
     async fn nested(locks: &LockManager) {
         let body = async {
             sleep(ms(30)).await;
@@ -80,7 +80,7 @@ async fn a_reserved_key_does_not_deadlock_the_holder_of_another_one() {
 }
 
 #[tokio::test]
-async fn no_later_reader_passes_a_writer_with_min_replicas() {
+async fn later_reader_does_not_overtake_writer_with_min_replicas() {
     let replication = Replication::start(1);
     let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
     let locks = builder.connect().await.unwrap();
@@ -93,7 +93,7 @@ async fn no_later_reader_passes_a_writer_with_min_replicas() {
 }
 
 #[tokio::test]
-async fn in_a_cluster_a_waiter_does_not_keep_a_key_that_only_shares_a_slot_with_its_busy_one() {
+async fn cluster_waiter_does_not_reserve_free_key_of_same_slot() {
     let fixture = Fixture::remote(Topology::Cluster, ms(1)).await;
     let (locks, other) = (fixture.manager(), fixture.another_manager());
     let _holder = other.lock("{slot}a").ttl(LONG).acquire().await.unwrap();
@@ -103,7 +103,7 @@ async fn in_a_cluster_a_waiter_does_not_keep_a_key_that_only_shares_a_slot_with_
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_a_paused_clock_calls_that_begin_together_have_one_order_on_all_keys() {
+async fn paused_clock_orders_simultaneous_waiters_alike_on_all_keys() {
     let fixture = Fixture::memory().await;
     let (one, two) = (fixture.manager(), fixture.another_manager());
     let holder = one.lock("a").acquire().await.unwrap();
@@ -122,7 +122,7 @@ async fn with_a_paused_clock_calls_that_begin_together_have_one_order_on_all_key
 
 /// The call for both keys gets its position on `a` from the release, and not from a refusal.
 #[tokio::test]
-async fn a_call_that_follows_a_release_does_not_keep_that_key_from_the_holder_of_its_other_key() {
+async fn multi_key_waiter_after_release_does_not_deadlock_nested_call() {
     each_backend(async |fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let b = other.lock("b").ttl(LONG).acquire().await.unwrap();
@@ -140,7 +140,7 @@ async fn a_call_that_follows_a_release_does_not_keep_that_key_from_the_holder_of
 }
 
 #[tokio::test]
-async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
+async fn later_reader_does_not_inherit_position_of_cancelled_reader() {
     each_backend(async |fixture| {
         let (writers, readers) = (fixture.manager(), fixture.another_manager());
         let until_calls_wait = async |calls| {
@@ -167,7 +167,7 @@ async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
 }
 
 #[tokio::test]
-async fn no_call_gets_between_a_release_and_its_waiter() {
+async fn try_acquire_cannot_slip_between_release_and_waiter() {
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(10));
     let far = LockManager::connect(&proxy.url()).await.unwrap();
@@ -195,7 +195,7 @@ async fn no_call_gets_between_a_release_and_its_waiter() {
 }
 
 #[tokio::test]
-async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
+async fn polling_foreign_client_gets_turns_in_empty_namespace() {
     for turns in [Some(false), None] {
         let server = RedisServer::start();
         let connect = |turns: Option<bool>| {
@@ -226,7 +226,7 @@ async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
 }
 
 #[tokio::test]
-async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
+async fn process_does_not_acquire_in_gap_left_for_pollers() {
     let server = RedisServer::start();
     let connect = || LockManager::builder().url(server.url()).namespace("").connect();
     let (locks, others) = (connect().await.unwrap(), connect().await.unwrap());
@@ -241,7 +241,7 @@ async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
 }
 
 #[tokio::test]
-async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
+async fn hold_at_least_callers_do_not_starve_distant_waiter() {
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(40));
     let far = LockManager::connect(&proxy.url()).await.unwrap();
@@ -262,7 +262,7 @@ async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
 /// Readers overtake a writer until it is in the wait queue. The server is new, so it has not cached
 /// the writer's script.
 #[tokio::test]
-async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() {
+async fn writer_behind_readers_is_queued_by_its_second_request() {
     let fixture = Fixture::redis().await;
     let (readers, proxy) = (fixture.manager(), Proxy::to(fixture.server().unwrap()));
     let _reader = request(readers).shared().acquire().await.unwrap();
@@ -275,7 +275,7 @@ async fn a_writer_among_readers_is_in_the_wait_queue_after_its_second_request() 
 
 /// The value of a shared lock names its first reader, also after that reader has left.
 #[tokio::test]
-async fn a_conflict_behind_a_waiting_writer_names_no_reader_that_has_left() {
+async fn conflict_does_not_name_reader_that_has_released() {
     let fixture = Fixture::redis().await;
     let gone = fixture.builder().owner("gone").connect().await.unwrap();
     let first = request(&gone).shared().acquire().await.unwrap();

@@ -26,7 +26,7 @@ async fn assert_times_out(request: LockRequest, wait: Duration) {
 }
 
 #[tokio::test]
-async fn each_call_waits_for_its_own_time_and_no_longer() {
+async fn each_waiter_times_out_at_its_own_deadline() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -42,7 +42,7 @@ async fn each_call_waits_for_its_own_time_and_no_longer() {
 }
 
 #[tokio::test]
-async fn a_thousand_that_give_up_at_once_do_so_on_time_and_leave_nothing_behind() {
+async fn thousand_waiters_time_out_punctually_and_leave_no_keys() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let helpers = match fixture.server() {
@@ -67,7 +67,7 @@ async fn a_thousand_that_give_up_at_once_do_so_on_time_and_leave_nothing_behind(
 }
 
 #[tokio::test]
-async fn a_thousand_that_are_dropped_at_once_leave_nothing_behind() {
+async fn thousand_cancelled_waiters_leave_no_keys() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let helpers = match fixture.server() {
@@ -92,7 +92,7 @@ async fn a_thousand_that_are_dropped_at_once_leave_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_dropped_in_the_moment_when_they_are_served_leave_the_lock_free() {
+async fn waiters_cancelled_during_grant_leave_lock_free() {
     each_backend(async |fixture: Fixture| {
         for hand_off in [true, false] {
             let locks = manager(&fixture, hand_off).await;
@@ -118,7 +118,7 @@ async fn those_dropped_in_the_moment_when_they_are_served_leave_the_lock_free() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_whose_time_ends_in_the_moment_when_they_are_served_either_have_the_lock_or_do_not() {
+async fn waiters_timing_out_during_grant_either_hold_or_conflict() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let helpers = match fixture.server() {
@@ -156,7 +156,7 @@ async fn those_whose_time_ends_in_the_moment_when_they_are_served_either_have_th
 }
 
 #[tokio::test]
-async fn waiters_get_the_lock_after_those_before_them_gave_up() {
+async fn waiters_acquire_after_earlier_waiters_time_out() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

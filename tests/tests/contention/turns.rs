@@ -48,7 +48,7 @@ async fn assert_all_tasks_take_turns(managers: &[LockManager]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_hand_off_each_task_of_a_process_holds_the_lock_alone() {
+async fn tasks_of_one_process_take_turns_without_overlap() {
     each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, true).await]).await).await;
 }
 
@@ -63,7 +63,7 @@ async fn on_one_thread_each_task_of_a_process_holds_the_lock_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_with_and_without_hand_off_share_a_lock() {
+async fn managers_with_and_without_hand_off_exclude_each_other() {
     each_backend(async |fixture: Fixture| {
         let mut managers = Vec::new();
         for number in 0..4 {
@@ -75,7 +75,7 @@ async fn managers_with_and_without_hand_off_share_a_lock() {
 }
 
 #[test]
-fn tasks_on_two_runtimes_hold_the_lock_alone() {
+fn tasks_on_two_runtimes_exclude_each_other() {
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -106,7 +106,7 @@ fn tasks_on_two_runtimes_hold_the_lock_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn however_the_bodies_end_every_task_holds_the_lock_alone() {
+async fn panicking_and_cancelled_bodies_never_overlap() {
     each_backend(async |fixture: Fixture| {
         let section = CriticalSection::default();
         let locks = manager(&fixture, true).await;

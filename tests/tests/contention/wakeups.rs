@@ -75,7 +75,7 @@ fn kill_subscribers(server: &RedisServer) -> String {
 }
 
 #[tokio::test]
-async fn a_release_while_nobody_is_subscribed_wakes_within_the_re_check() {
+async fn waiters_poll_after_subscription_is_killed() {
     for round in 0..5 {
         let scene = scene().await;
         // It cannot come back before the release either.
@@ -86,7 +86,7 @@ async fn a_release_while_nobody_is_subscribed_wakes_within_the_re_check() {
 }
 
 #[tokio::test]
-async fn a_release_while_a_subscription_is_new_wakes_within_the_re_check() {
+async fn waiters_acquire_after_subscription_is_killed_repeatedly() {
     let scene = scene().await;
     let start = Instant::now();
     while start.elapsed() < ms(300) {
@@ -97,7 +97,7 @@ async fn a_release_while_a_subscription_is_new_wakes_within_the_re_check() {
 }
 
 #[tokio::test]
-async fn a_release_while_the_network_is_paused_wakes_when_it_goes_on() {
+async fn waiters_acquire_after_frozen_network_resumes() {
     let scene = scene().await;
     scene.proxy.freeze();
     let Scene {
@@ -115,7 +115,7 @@ async fn a_release_while_the_network_is_paused_wakes_when_it_goes_on() {
 }
 
 #[tokio::test]
-async fn a_release_while_all_replies_are_swallowed_wakes_within_the_re_check_after_that() {
+async fn waiters_acquire_after_all_replies_are_lost() {
     let scene = scene().await;
     scene.proxy.swallow_replies(true);
     let (_server, proxy, waiters) = scene.released_in_silence().await;
@@ -130,7 +130,7 @@ async fn a_release_while_all_replies_are_swallowed_wakes_within_the_re_check_aft
 }
 
 #[tokio::test]
-async fn a_grant_whose_message_alone_is_lost_is_found_by_the_re_check() {
+async fn poll_finds_grant_whose_message_was_lost() {
     let scene = scene().await;
     let connections = scene.proxy.connections();
     scene.proxy.swallow_what_contains("lock:distributed-lock:granted:");
@@ -150,7 +150,7 @@ async fn a_grant_whose_message_alone_is_lost_is_found_by_the_re_check() {
 }
 
 #[tokio::test]
-async fn a_release_in_the_moment_of_a_reconnection_wakes_within_the_re_check() {
+async fn waiters_acquire_after_release_during_reconnect() {
     for _ in 0..5 {
         let scene = scene().await;
         scene.proxy.cut();
@@ -159,7 +159,7 @@ async fn a_release_in_the_moment_of_a_reconnection_wakes_within_the_re_check() {
 }
 
 #[tokio::test]
-async fn a_manager_has_one_subscription_for_all_its_keys() {
+async fn manager_uses_one_subscription_for_all_keys_and_waiters() {
     let server = RedisServer::start();
     let (holder, locks) = (
         LockManager::connect(&server.url()).await.unwrap(),
@@ -206,7 +206,7 @@ async fn subscriptions_grow_neither_with_the_keys_nor_with_the_waiters() {
 }
 
 #[tokio::test]
-async fn the_expiry_of_a_dead_holders_lease_wakes_the_next_soon() {
+async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let mut late = Vec::new();
@@ -229,7 +229,7 @@ async fn the_expiry_of_a_dead_holders_lease_wakes_the_next_soon() {
 }
 
 #[tokio::test]
-async fn the_expiry_of_a_dead_holders_lease_wakes_a_waiter_that_came_before_the_holder() {
+async fn waiter_wakes_at_expiry_of_holder_that_acquired_meanwhile() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let guard = hold(&LockManager::connect(&server.url()).await.unwrap()).await;
@@ -246,7 +246,7 @@ async fn the_expiry_of_a_dead_holders_lease_wakes_a_waiter_that_came_before_the_
 }
 
 #[tokio::test]
-async fn a_lease_that_is_never_renewed_wakes_the_next_when_it_expires_and_not_before() {
+async fn waiters_wake_when_unrenewed_lease_expires_and_not_earlier() {
     each_backend(async |fixture: Fixture| {
         let ttl = ms(1200);
         let before = Instant::now();
@@ -272,7 +272,7 @@ async fn a_lease_that_is_never_renewed_wakes_the_next_when_it_expires_and_not_be
 }
 
 #[tokio::test]
-async fn an_expiry_wakes_the_next_although_the_server_looks_for_no_expired_keys() {
+async fn waiter_wakes_at_expiry_without_active_expiry_on_server() {
     let server = RedisServer::start();
     server.cli(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
     let connect = || LockManager::connect(server.url());
@@ -287,7 +287,7 @@ async fn an_expiry_wakes_the_next_although_the_server_looks_for_no_expired_keys(
 }
 
 #[tokio::test]
-async fn a_holder_that_goes_on_renewing_is_not_passed_over() {
+async fn waiter_does_not_acquire_while_holder_keeps_renewing() {
     let server = RedisServer::start();
     let (holder, locks) = (
         LockManager::connect(&server.url()).await.unwrap(),
@@ -305,7 +305,7 @@ async fn a_holder_that_goes_on_renewing_is_not_passed_over() {
 }
 
 #[tokio::test]
-async fn a_release_wakes_a_waiter_in_a_namespace_with_a_space() {
+async fn release_wakes_waiter_in_namespace_with_space() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).namespace("my shop:");
     let (holder, locks) = (

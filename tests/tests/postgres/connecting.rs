@@ -18,7 +18,7 @@ use rustls::{ServerConfig, ServerConnection};
 use crate::support::*;
 
 #[test]
-fn a_wrong_url_names_its_part_and_never_the_password() {
+fn invalid_url_error_names_part_and_hides_password() {
     for (url, part) in [
         ("postgres://u:s3cret@[::1/shop", "host"),
         ("postgres://u:s3cret%@h/shop", "user and password"),
@@ -61,7 +61,7 @@ fn a_wrong_url_names_its_part_and_never_the_password() {
 }
 
 #[tokio::test]
-async fn a_login_works_by_url_socket_or_function_and_a_refused_one_names_its_part() {
+async fn login_works_by_url_socket_or_callback_and_errors_name_cause() {
     let server = PostgresServer::start();
     let pooler = PgBouncer::to(&server);
     server.sql("CREATE ROLE guarded LOGIN PASSWORD 'a@b' IN ROLE shop");
@@ -102,7 +102,7 @@ async fn a_login_works_by_url_socket_or_function_and_a_refused_one_names_its_par
 }
 
 #[tokio::test]
-async fn tls_that_is_asked_for_is_required_and_verified() {
+async fn requested_tls_is_required_and_verified() {
     let (mut server, authority) = (PostgresServer::start(), Authority::new());
     let url = server.url();
     let trusting = |authority: &Authority, url: &str| {
@@ -146,7 +146,7 @@ async fn tls_that_is_asked_for_is_required_and_verified() {
 }
 
 #[test]
-fn a_security_parameter_that_is_misspelt_or_unsupported_is_refused_by_name() {
+fn misspelt_or_unsupported_security_parameter_is_rejected_by_name() {
     for query in [
         "sslmod=require",
         "ssl_mode=disable",
@@ -182,7 +182,7 @@ fn a_security_parameter_that_is_misspelt_or_unsupported_is_refused_by_name() {
 }
 
 #[test]
-fn the_parameters_of_other_clients_are_ignored_and_an_event_names_them() {
+fn parameters_of_other_clients_are_ignored_and_logged() {
     let traces = Traces::of_process();
     let query =
         "pgbouncer=true&statement-cache-capacity=0&options[search_path]=x&pool_mode=session&password=a&s3cret=b";
@@ -195,7 +195,7 @@ fn the_parameters_of_other_clients_are_ignored_and_an_event_names_them() {
 }
 
 #[tokio::test]
-async fn connect_timeout_replaces_the_time_that_connect_waits_for_a_login() {
+async fn connect_timeout_sets_how_long_connect_waits_for_login() {
     let server = PostgresServer::start();
     server.pause();
     let connect = |seconds| LockManager::connect(format!("{}?connect_timeout={seconds}", server.url()));
@@ -214,7 +214,7 @@ async fn connect_timeout_replaces_the_time_that_connect_waits_for_a_login() {
 }
 
 #[tokio::test]
-async fn over_tls_waiters_listen_and_a_stuck_statement_is_cancelled() {
+async fn listen_and_statement_cancellation_work_over_tls() {
     let mut server = PostgresServer::start();
     let identity = Authority::new().identity(&[]);
     server.write("server.crt", &identity.certificate);
@@ -275,7 +275,7 @@ async fn completes_handshake(mode: &str, certificate: &str, key: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_server_must_have_the_key_of_its_certificate_even_if_the_certificate_is_not_verified() {
+async fn server_must_own_certificate_key_even_without_verification() {
     let authority = Authority::new();
     let (current, wrong) = (authority.identity(&[]), authority.identity(&[]));
     // Before version 3.2, OpenSSL creates a version 1 certificate here.

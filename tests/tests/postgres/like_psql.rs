@@ -217,7 +217,7 @@ impl Setup {
 }
 
 #[test]
-fn each_sslmode_encrypts_and_verifies_as_in_psql() {
+fn each_sslmode_encrypts_and_verifies_like_psql() {
     let mut setup = Setup::without_tls();
     let connecting = |setup: &Setup, url: &str| {
         let modes = MODES.into_iter();
@@ -260,7 +260,7 @@ fn each_sslmode_encrypts_and_verifies_as_in_psql() {
 }
 
 #[test]
-fn a_server_certificate_is_accepted_where_psql_accepts_it() {
+fn server_certificates_are_accepted_like_psql() {
     let mut setup = Setup::without_tls();
     let parameters = |common_name: &str, names: &[&str]| {
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
@@ -332,7 +332,7 @@ fn a_server_certificate_is_accepted_where_psql_accepts_it() {
 }
 
 #[test]
-fn the_certificates_of_the_postgresql_manual_work_as_in_psql() {
+fn certificates_from_postgresql_manual_work_like_psql() {
     let mut setup = Setup::without_tls();
     let root = setup.as_in_the_manual("root", "root.test", None);
     setup.as_in_the_manual("namesake", "root.test", None);
@@ -368,7 +368,7 @@ fn the_certificates_of_the_postgresql_manual_work_as_in_psql() {
 }
 
 #[test]
-fn a_host_that_is_not_a_dns_name_uses_tls_as_in_psql() {
+fn non_dns_host_names_use_tls_like_psql() {
     let mut setup = Setup::without_tls();
     setup.issue("root", CA);
     let url = |host: &str, mode: &str| {
@@ -390,7 +390,7 @@ fn a_host_that_is_not_a_dns_name_uses_tls_as_in_psql() {
 }
 
 #[test]
-fn key_usage_and_the_ca_flag_are_checked_as_in_psql() {
+fn key_usage_and_ca_flag_are_checked_like_psql() {
     let mut setup = Setup::without_tls();
     let url = |root: &str| format!("postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/{root}.crt");
     setup.issue("root", CA);
@@ -423,7 +423,7 @@ fn key_usage_and_the_ca_flag_are_checked_as_in_psql() {
 }
 
 #[test]
-fn a_certificate_that_only_psql_can_use_gets_an_error_that_says_why() {
+fn unsupported_certificate_error_names_reason() {
     let mut setup = Setup::without_tls();
     let url = "postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/root.crt";
     setup.issue("root", &format!("{CA} -newkey rsa:2048"));
@@ -452,7 +452,7 @@ fn a_certificate_that_only_psql_can_use_gets_an_error_that_says_why() {
 }
 
 #[test]
-fn hosts_variables_and_files_mean_what_they_mean_to_psql() {
+fn hosts_variables_and_files_are_read_like_psql() {
     let setup = Setup::with_tls();
     setup.write(
         "passwords",
@@ -519,7 +519,7 @@ fn hosts_variables_and_files_mean_what_they_mean_to_psql() {
 }
 
 #[test]
-fn unlike_in_psql_a_root_certificate_requires_verified_tls_whatever_the_environment_says() {
+fn root_certificate_forces_verified_tls_unlike_psql() {
     let setup = Setup::with_tls();
     let (named, unnamed) = ("postgres://shop@localhost:P/shop", "postgres://shop@127.0.0.1:P/shop");
     let connects = |case: String| assert_says(&setup.manager(&case).unwrap(), "SSL enabled");

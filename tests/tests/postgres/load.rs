@@ -9,7 +9,7 @@ use lock_tests::{Proxy, TIMEOUT, eventually, spawn};
 use crate::support::*;
 
 #[tokio::test]
-async fn many_calls_share_five_connections_and_their_statements() {
+async fn many_calls_share_five_connections_and_batch_statements() {
     let database = TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
@@ -24,7 +24,7 @@ async fn many_calls_share_five_connections_and_their_statements() {
 }
 
 #[tokio::test]
-async fn an_uncontended_call_takes_the_short_procedure() {
+async fn uncontended_call_uses_fast_path_procedure() {
     each_way(async |fixture| {
         let replace = |head: &str, body: &str| {
             sql(
@@ -52,7 +52,7 @@ async fn an_uncontended_call_takes_the_short_procedure() {
 }
 
 #[tokio::test]
-async fn a_large_batch_has_the_effect_of_its_requests_one_by_one_and_reads_no_whole_table() {
+async fn large_batch_matches_single_requests_without_table_scan() {
     let database = TestDatabase::new();
     let (locks, other) = (connect(&database.url()).await, connect(&database.url()).await);
     let mut guards = Vec::new();
@@ -139,7 +139,7 @@ async fn a_large_batch_has_the_effect_of_its_requests_one_by_one_and_reads_no_wh
 }
 
 #[tokio::test]
-async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last_one() {
+async fn statements_are_pipelined_at_high_latency() {
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
     let locks = connect(&database.url_at(proxy.port())).await;
@@ -157,7 +157,7 @@ async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last
 
 /// A waiter that asks while a short body runs needs that refusal, and then a second round trip.
 #[tokio::test]
-async fn far_from_the_server_a_waiter_behind_a_short_body_needs_one_request() {
+async fn distant_waiter_behind_short_body_sends_one_request() {
     const CALLS: usize = 30;
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(100));
@@ -173,7 +173,7 @@ async fn far_from_the_server_a_waiter_behind_a_short_body_needs_one_request() {
 
 /// All waiters are notified when the `LISTEN` connection opens, long before their turn to poll.
 #[tokio::test]
-async fn a_multi_key_waiter_sends_no_request_for_a_notification_from_before_its_turn() {
+async fn multi_key_waiter_ignores_notification_from_before_its_turn() {
     const CALLS: usize = 16;
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(60));
@@ -212,7 +212,7 @@ async fn waiters_and_refused_calls_write_nothing() {
 }
 
 #[tokio::test]
-async fn a_call_with_too_many_keys_is_refused_before_it_is_sent() {
+async fn call_with_too_many_keys_fails_before_any_request() {
     let locks = lock_runtime::LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap();
     let keys = (0..1_001).map(|id| id.to_string());
     let error = locks.lock_all(keys).acquire().await.unwrap_err();
@@ -221,7 +221,7 @@ async fn a_call_with_too_many_keys_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test]
-async fn an_old_snapshot_does_not_slow_a_lock_down_and_is_reported() {
+async fn old_snapshot_causes_warning_but_no_long_scan() {
     const USES: u32 = 50_000;
     let (traces, server) = (lock_tests::traces::Traces::of_process(), PostgresServer::start());
     let locks = connect(&server.url()).await;
@@ -261,7 +261,7 @@ async fn an_old_snapshot_does_not_slow_a_lock_down_and_is_reported() {
 }
 
 #[tokio::test]
-async fn a_backlog_is_counted_without_reading_it() {
+async fn backlog_is_counted_without_reading_all_jobs() {
     let database = TestDatabase::new();
     let locks = connect(&database.url()).await;
     database.sql(
@@ -279,7 +279,7 @@ async fn a_backlog_is_counted_without_reading_it() {
 }
 
 #[tokio::test]
-async fn no_connection_outlives_the_guard_of_a_default_manager() {
+async fn dropping_default_manager_guard_closes_all_connections() {
     #[lock_runtime::distributed_lock(key = "order", on_conflict = "retry")]
     async fn ship() -> Result<(), lock_runtime::LockError> {
         tokio::task::yield_now().await;

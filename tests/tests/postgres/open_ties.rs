@@ -73,7 +73,7 @@ fn warnings(traces: &Traces) -> Vec<Traced> {
 }
 
 #[tokio::test]
-async fn a_second_call_in_the_transaction_is_warned_within_a_second_and_waits_for_the_commit() {
+async fn second_call_in_transaction_warns_and_waits_for_commit() {
     let test = async |topology, keys| {
         let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
@@ -96,7 +96,7 @@ async fn a_second_call_in_the_transaction_is_warned_within_a_second_and_waits_fo
 }
 
 #[tokio::test]
-async fn a_second_call_ends_as_a_conflict_that_names_the_transaction_which_can_still_commit() {
+async fn conflict_names_open_transaction_which_can_still_commit() {
     each_way(async |fixture| {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
@@ -116,7 +116,7 @@ async fn a_second_call_ends_as_a_conflict_that_names_the_transaction_which_can_s
 }
 
 #[tokio::test]
-async fn among_several_holders_the_conflict_names_the_one_whose_lease_has_ended() {
+async fn conflict_names_transaction_whose_lease_has_ended() {
     each_way(async |fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let (healthy, transaction) = (Transaction::begin(&fixture).await, Transaction::begin(&fixture).await);
@@ -140,7 +140,7 @@ async fn among_several_holders_the_conflict_names_the_one_whose_lease_has_ended(
 }
 
 #[tokio::test]
-async fn a_transaction_with_many_ties_in_savepoints_is_found_and_takes_few_advisory_locks() {
+async fn many_ties_in_savepoints_are_found_with_few_advisory_locks() {
     let fixture = Fixture::postgres().await;
     let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
     for number in 0..20 {
@@ -160,7 +160,7 @@ async fn a_transaction_with_many_ties_in_savepoints_is_found_and_takes_few_advis
 }
 
 #[tokio::test]
-async fn a_crowd_that_does_not_wait_causes_one_warning_for_each_transaction() {
+async fn many_refused_calls_cause_one_warning_per_transaction() {
     let (fixture, traces) = (Fixture::postgres().await, new_traces());
     for round in 1..=2 {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
@@ -179,7 +179,7 @@ async fn a_crowd_that_does_not_wait_causes_one_warning_for_each_transaction() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_commits_soon_after_the_release_causes_no_warning() {
+async fn commit_soon_after_release_causes_no_warning() {
     each_way(async |fixture| {
         let (locks, other, traces) = (fixture.manager(), fixture.another_manager(), new_traces());
         let (guard, transaction) = (hold(locks, "a").await, Transaction::begin(&fixture).await);
@@ -202,7 +202,7 @@ async fn a_transaction_that_commits_soon_after_the_release_causes_no_warning() {
 }
 
 #[tokio::test]
-async fn among_transactions_with_many_ties_a_conflict_names_no_innocent_one() {
+async fn conflict_never_names_unrelated_transaction() {
     let fixture = Fixture::postgres().await;
     let locks = fixture.manager();
     let transactions = [Transaction::begin(&fixture).await, Transaction::begin(&fixture).await];
@@ -236,7 +236,7 @@ async fn among_transactions_with_many_ties_a_conflict_names_no_innocent_one() {
 }
 
 #[tokio::test]
-async fn hold_at_least_does_not_hide_an_open_transaction() {
+async fn hold_at_least_does_not_hide_open_transaction() {
     each_way(async |fixture| {
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
         let request = || locks.lock("a").ttl(LONG).hold_at_least(2 * LONG);
@@ -262,7 +262,7 @@ async fn book_or_skip(locks: &LockManager, transaction: &Transaction) -> Result<
 }
 
 #[tokio::test]
-async fn a_second_call_that_is_skipped_is_warned_at_once() {
+async fn skipped_second_call_warns_at_once() {
     each_way(async |fixture| {
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
         assert_eq!(book_or_skip(locks, &transaction).await.unwrap(), Some(()));

@@ -41,7 +41,7 @@ async fn assert_nothing_waits(fixture: &Fixture) {
 }
 
 #[tokio::test]
-async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key() {
+async fn open_transaction_on_lock_rows_delays_no_other_key() {
     for statements in [
         "DELETE FROM holder",
         "DELETE FROM holder; DELETE FROM waiter",
@@ -75,7 +75,7 @@ async fn rows_of_a_lock_that_an_open_transaction_has_deleted_delay_no_other_key(
 }
 
 #[tokio::test]
-async fn a_job_that_an_open_transaction_has_deleted_delays_no_other_job() {
+async fn open_transaction_on_job_row_delays_no_other_job() {
     let fixture = Fixture::postgres().await;
     let locks = fixture.manager();
     let first = enqueue(locks, 1).await;
@@ -99,7 +99,7 @@ async fn a_job_that_an_open_transaction_has_deleted_delays_no_other_job() {
 }
 
 #[tokio::test]
-async fn an_expired_result_that_an_open_transaction_has_deleted_delays_no_other_key() {
+async fn open_transaction_on_expired_result_delays_no_other_key() {
     let fixture = Fixture::postgres().await;
     let pay = || {
         fixture
@@ -125,7 +125,7 @@ async fn export(#[state] locks: &LockManager, #[state] gate: &Arc<Semaphore>) ->
 }
 
 #[tokio::test]
-async fn the_lease_of_a_running_job_outlasts_a_lock_on_its_row() {
+async fn running_job_keeps_lease_while_its_row_is_locked() {
     let fixture = Fixture::postgres().await;
     let (locks, gate) = (fixture.manager(), Arc::new(Semaphore::new(0)));
     let guard = hold(locks, "export").await;
@@ -153,7 +153,7 @@ async fn the_lease_of_a_running_job_outlasts_a_lock_on_its_row() {
 }
 
 #[tokio::test]
-async fn an_idle_worker_leaves_a_former_primary_that_stays_up() {
+async fn idle_worker_leaves_demoted_primary() {
     let (old, new) = (PostgresServer::start(), PostgresServer::start());
     let address = Proxy::to_port(old.port());
     let locks = connect(&old.url_at(address.port())).await;
@@ -201,7 +201,7 @@ async fn one_sweep_deletes_all_old_horizons() {
 }
 
 #[tokio::test]
-async fn one_short_lived_role_creates_the_schema_and_the_next_one_takes_over() {
+async fn next_role_takes_over_schema_created_by_dropped_role() {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE monday LOGIN IN ROLE shop; CREATE ROLE tuesday LOGIN IN ROLE shop");
     server.sql("GRANT CREATE ON DATABASE shop TO monday");
@@ -218,7 +218,7 @@ async fn one_short_lived_role_creates_the_schema_and_the_next_one_takes_over() {
 }
 
 #[tokio::test]
-async fn a_credentials_callback_may_take_longer_than_a_login() {
+async fn credentials_callback_may_outlast_login_timeout() {
     let fixture = Fixture::postgres().await;
     let slow = async || {
         tokio::time::sleep(6 * SECOND).await;

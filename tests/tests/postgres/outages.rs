@@ -19,7 +19,7 @@ async fn unavailable(locks: &LockManager) -> LockError {
 }
 
 #[tokio::test]
-async fn a_lease_survives_a_crash_and_a_restart_even_if_the_role_commits_asynchronously() {
+async fn lease_survives_crash_although_role_commits_asynchronously() {
     each_way_to_own_server(async |server, url| {
         server.sql("ALTER ROLE shop SET synchronous_commit = off");
         server.set("wal_writer_delay", "10s");
@@ -36,7 +36,7 @@ async fn a_lease_survives_a_crash_and_a_restart_even_if_the_role_commits_asynchr
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_is_unavailable_in_time_and_keeps_no_late_lock() {
+async fn hung_server_is_unavailable_in_time_and_keeps_no_lock() {
     each_way_to_own_server(async |server, url| {
         let locks = connect(url).await;
         let guard = locks.lock("a").ttl(SECOND).acquire().await.unwrap();
@@ -58,7 +58,7 @@ async fn a_server_that_hangs_is_unavailable_in_time_and_keeps_no_late_lock() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_full_disk_is_unavailable_and_says_so() {
+async fn full_disk_is_reported_as_unavailable() {
     each_way_to_own_server(async |server, url| {
         let locks = connect(url).await;
         let file = server
@@ -84,7 +84,7 @@ async fn a_full_disk_is_unavailable_and_says_so() {
 }
 
 #[tokio::test]
-async fn fences_grow_across_a_failover_to_a_late_replica() {
+async fn fences_increase_across_failover_to_lagging_replica() {
     each_way_to_own_server(async |primary, url| {
         connect(url).await;
         let mut replica = primary.standby();
@@ -107,7 +107,7 @@ async fn fences_grow_across_a_failover_to_a_late_replica() {
 }
 
 #[tokio::test]
-async fn fences_grow_when_the_clock_is_behind_them() {
+async fn fences_increase_when_clock_is_behind_counter() {
     each_way(async |fixture| {
         let ahead = sql(
             &fixture,
@@ -119,7 +119,7 @@ async fn fences_grow_when_the_clock_is_behind_them() {
 }
 
 #[tokio::test]
-async fn without_its_synchronous_standby_a_server_grants_nothing_and_collects_no_connections() {
+async fn missing_synchronous_standby_blocks_grants_without_leaking_connections() {
     each_way_to_own_server(async |server, url| {
         let locks = connect(url).await;
         // This timeout ends the wait for the standby, and the statement succeeds with a warning.
@@ -135,7 +135,7 @@ async fn without_its_synchronous_standby_a_server_grants_nothing_and_collects_no
 }
 
 #[tokio::test]
-async fn the_isolation_level_and_the_timeouts_of_the_role_change_nothing() {
+async fn role_isolation_level_and_timeouts_do_not_affect_exclusion() {
     each_way_to_own_server(async |server, url| {
         for setting in [
             "default_transaction_isolation = 'repeatable read'",
@@ -155,7 +155,7 @@ async fn the_isolation_level_and_the_timeouts_of_the_role_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_fails_no_call_and_leaves_no_lock() {
+async fn lost_reply_fails_no_call_and_leaves_no_lock() {
     each_way(async |fixture| {
         let database = fixture.database().unwrap();
         let proxy = Proxy::to_port(database.port());
@@ -171,7 +171,7 @@ async fn a_lost_reply_fails_no_call_and_leaves_no_lock() {
 }
 
 #[tokio::test]
-async fn a_locked_row_stops_no_other_renewal() {
+async fn locked_row_blocks_no_other_renewal() {
     each_way(async |fixture| {
         let acquire = async |key| {
             fixture
@@ -198,7 +198,7 @@ async fn a_locked_row_stops_no_other_renewal() {
 }
 
 #[tokio::test]
-async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
+async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     let database = lock_test_postgres::TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
@@ -216,7 +216,7 @@ async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
 /// Closing the connection after the first statement's error would leave the outcome of the second
 /// one unknown, so it could not be retried.
 #[tokio::test]
-async fn a_write_survives_the_lock_timeout_of_the_statement_before_it() {
+async fn write_survives_lock_timeout_of_previous_statement() {
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
     let locks = connect(&database.url_at(proxy.port())).await;
@@ -237,7 +237,7 @@ async fn a_write_survives_the_lock_timeout_of_the_statement_before_it() {
 /// A request gives up after a second if another one for its key is still running, for example
 /// because the disk has stalled. The operation has more time than that.
 #[tokio::test]
-async fn administration_outlasts_a_slow_request_for_the_same_key() {
+async fn admin_operations_outlast_slow_request_for_same_key() {
     each_way(async |fixture| {
         let locks = fixture.manager();
         let _guard = hold(fixture.another_manager(), "a").await;
@@ -258,7 +258,7 @@ async fn administration_outlasts_a_slow_request_for_the_same_key() {
 }
 
 #[tokio::test]
-async fn a_read_is_repeated_after_a_lost_reply_and_a_forced_release_is_not() {
+async fn lost_reply_retries_reads_but_not_forced_release() {
     let database = lock_test_postgres::TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;

@@ -29,7 +29,7 @@ async fn store(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
 }
 
 #[tokio::test]
-async fn a_call_runs_after_the_commit_and_an_open_transaction_delays_no_other() {
+async fn job_runs_only_after_commit_and_delays_no_other() {
     each_way(async |fixture| {
         let (locks, sent) = (fixture.another_manager(), Sent::default());
         let scene = async {
@@ -60,7 +60,7 @@ async fn a_call_runs_after_the_commit_and_an_open_transaction_delays_no_other() 
 }
 
 #[tokio::test]
-async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
+async fn prepared_jobs_keep_order_and_can_be_cancelled() {
     each_way(async |fixture| {
         let (locks, sent, mut tickets) = (fixture.manager(), Sent::default(), Vec::new());
         let guard = hold(locks, "mail:1:send").await;
@@ -85,7 +85,7 @@ async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
 }
 
 #[test]
-fn a_call_that_no_transaction_can_store_says_why() {
+fn error_explains_why_job_cannot_be_prepared() {
     let prepare = |locks| PreparedJob::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
     assert_says(&prepare(LockManager::in_memory()), "postgres://");
     let small = LockManager::builder().url("postgres://127.0.0.1:1").max_job_size(5);
@@ -97,7 +97,7 @@ fn a_call_that_no_transaction_can_store_says_why() {
 }
 
 #[test]
-fn a_future_that_does_more_than_one_call_is_refused() {
+fn future_other_than_one_direct_call_is_rejected() {
     let (locks, sent) = (
         LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap(),
         Sent::default(),

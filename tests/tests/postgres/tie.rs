@@ -10,7 +10,7 @@ const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const TABLE: &str = "SET ROLE shop; CREATE TABLE notes (id int)";
 
 #[tokio::test]
-async fn a_holder_commits_and_is_renewed_before_and_after_the_tie() {
+async fn holder_commits_and_renews_at_every_isolation_level() {
     each_way(async |fixture| {
         sql(&fixture, TABLE);
         let guard = fixture
@@ -37,7 +37,7 @@ async fn a_holder_commits_and_is_renewed_before_and_after_the_tie() {
 }
 
 #[tokio::test]
-async fn after_a_takeover_of_one_key_nothing_is_committed_even_if_the_error_is_ignored() {
+async fn takeover_of_one_key_prevents_commit_despite_ignored_error() {
     each_way(async |fixture| {
         sql(&fixture, TABLE);
         for (level, taken) in LEVELS.into_iter().zip(["b", "a", "c"]) {
@@ -68,7 +68,7 @@ async fn after_a_takeover_of_one_key_nothing_is_committed_even_if_the_error_is_i
 }
 
 #[tokio::test]
-async fn a_tied_transaction_keeps_the_lock_taken_however_the_lease_ends() {
+async fn tied_transaction_keeps_lock_however_lease_ends() {
     each_way(async |fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         for end in ["release", "force", "expiry"] {
@@ -90,7 +90,7 @@ async fn a_tied_transaction_keeps_the_lock_taken_however_the_lease_ends() {
 }
 
 #[tokio::test]
-async fn a_tied_transaction_that_is_paused_is_ended_after_one_ttl() {
+async fn idle_tied_transaction_is_ended_after_one_ttl() {
     each_way(async |fixture| {
         let transaction = session(fixture.url(), "BEGIN").await;
         let old = fixture
@@ -109,7 +109,7 @@ async fn a_tied_transaction_that_is_paused_is_ended_after_one_ttl() {
 }
 
 #[tokio::test]
-async fn the_tie_keeps_a_shorter_idle_timeout_and_changes_no_later_transaction() {
+async fn tie_keeps_shorter_idle_timeout_and_affects_no_later_transaction() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
         for (setting, expected) in [
@@ -134,7 +134,7 @@ async fn the_tie_keeps_a_shorter_idle_timeout_and_changes_no_later_transaction()
 }
 
 #[tokio::test]
-async fn holders_of_one_process_cannot_use_the_tie_of_the_one_before() {
+async fn previous_holder_in_same_process_cannot_tie() {
     each_way(async |fixture| {
         let (client, previous) = (session(fixture.url(), "").await, std::cell::Cell::new(None));
         let call = async |_| {
@@ -153,7 +153,7 @@ async fn holders_of_one_process_cannot_use_the_tie_of_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_tie_without_a_lease_in_postgres_says_what_to_do() {
+async fn tie_without_postgres_lease_explains_fix() {
     assert_says(&Tie::current().unwrap_err(), "in the annotated function");
     let tie = LockManager::in_memory()
         .lock("a")
@@ -165,7 +165,7 @@ async fn a_tie_without_a_lease_in_postgres_says_what_to_do() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_tied_transaction_that_does_not_read_its_result_is_ended() {
+async fn tied_transaction_with_unread_rows_is_ended() {
     each_way(async |fixture| {
         let transaction = session(fixture.url(), "BEGIN").await;
         let old = fixture

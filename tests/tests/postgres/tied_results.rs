@@ -34,7 +34,7 @@ enum Failed {
 }
 
 #[tokio::test]
-async fn a_committed_result_counts_whatever_the_body_does_afterwards() {
+async fn committed_result_is_cached_whatever_body_returns() {
     each_way(async |fixture| {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
         for returned in [None, Some(8)] {
@@ -51,7 +51,7 @@ async fn a_committed_result_counts_whatever_the_body_does_afterwards() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_outlasts_the_body_decides_about_the_result() {
+async fn transaction_that_outlasts_body_decides_whether_result_is_cached() {
     each_way(async |fixture| {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
         for (end, is_stored) in [("ROLLBACK", false), ("COMMIT", true)] {
@@ -65,7 +65,7 @@ async fn a_transaction_that_outlasts_the_body_decides_about_the_result() {
 }
 
 #[tokio::test]
-async fn a_value_of_another_type_a_second_value_and_a_call_without_once_are_errors() {
+async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
     each_way(async |fixture| {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
         let body = async {

@@ -9,7 +9,7 @@ use lock_tests::{Fixture, TIMEOUT, spawn, within};
 use crate::support::*;
 
 #[tokio::test]
-async fn processes_get_the_lock_in_the_order_in_which_they_came() {
+async fn processes_acquire_in_arrival_order() {
     each_way(async |fixture| {
         let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
         for count in 1..=4 {
@@ -27,7 +27,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_came() {
 }
 
 #[tokio::test]
-async fn a_burst_in_one_process_is_served_before_the_later_calls_of_another() {
+async fn burst_of_one_process_precedes_later_burst_of_another() {
     let fixture = Fixture::postgres().await;
     let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
     for locks in [fixture.manager(), fixture.another_manager()] {
@@ -46,7 +46,7 @@ async fn a_burst_in_one_process_is_served_before_the_later_calls_of_another() {
 }
 
 #[tokio::test]
-async fn all_killed_waiters_lose_their_positions_together() {
+async fn killed_waiters_lose_their_positions_together() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
         let waiters = [(); 5].map(|()| {
@@ -84,7 +84,7 @@ async fn delay(fixture: &Fixture, waiter: &LockManager) -> Duration {
 }
 
 #[tokio::test]
-async fn a_message_wakes_a_waiter_also_after_the_listener_was_disconnected() {
+async fn notification_wakes_waiter_after_listener_reconnects() {
     let fixture = Fixture::postgres().await;
     for _ in 0..2 {
         assert!(delay(&fixture, fixture.another_manager()).await < SECOND / 4);
@@ -94,7 +94,7 @@ async fn a_message_wakes_a_waiter_also_after_the_listener_was_disconnected() {
 }
 
 #[tokio::test]
-async fn behind_a_pooler_a_waiter_polls_unless_it_has_a_direct_address() {
+async fn waiter_behind_pooler_listens_only_with_notifications_url() {
     let fixture = Fixture::pgbouncer().await;
     let database = fixture.database().unwrap();
     let proxy = lock_tests::Proxy::to_port(database.port());
@@ -110,7 +110,7 @@ async fn behind_a_pooler_a_waiter_polls_unless_it_has_a_direct_address() {
 }
 
 #[tokio::test]
-async fn a_killed_waiter_with_fewer_permits_does_not_block_a_caller_with_more() {
+async fn killed_waiter_with_fewer_permits_blocks_no_later_call() {
     each_way(async |fixture| {
         let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(TIMEOUT).acquire().await.unwrap();
         let _holders = [acquire(2).await, acquire(2).await];

@@ -25,7 +25,7 @@ async fn monthly(locks: &LockManager) -> Result<Outcome<u8>, LockError> {
 }
 
 #[tokio::test]
-async fn a_worker_refuses_to_start_when_two_functions_have_one_path_and_names_it() {
+async fn worker_rejects_two_functions_with_same_path() {
     let locks = LockManager::in_memory();
     let worker = locks.worker().state(locks.clone());
     let refused = worker.run_until(std::future::pending::<()>()).await;
@@ -40,7 +40,7 @@ async fn a_worker_refuses_to_start_when_two_functions_have_one_path_and_names_it
 }
 
 #[tokio::test]
-async fn direct_callers_are_told_apart_by_the_compiler_and_may_go_on() {
+async fn direct_calls_work_despite_duplicate_path() {
     let locks = LockManager::in_memory();
     assert_eq!(weekly(&locks).await.unwrap(), Outcome::Done(7));
     assert_eq!(monthly(&locks).await.unwrap(), Outcome::Done(30));

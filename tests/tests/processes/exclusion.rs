@@ -280,7 +280,7 @@ fn a_waiter_gets_the_lock_of_a_killed_process_when_its_ttl_is_over() {
 }
 
 #[test]
-fn a_process_paused_past_its_ttl_notices_when_it_wakes() {
+fn process_paused_past_ttl_reports_expiry_on_resume() {
     let server = RedisServer::start();
     let mut child = Child::hold(&server, TTL);
     assert!(child.line().starts_with("held "));
@@ -291,7 +291,7 @@ fn a_process_paused_past_its_ttl_notices_when_it_wakes() {
 }
 
 #[test]
-fn a_process_paused_past_its_ttl_does_not_take_the_lock_from_the_next_holder() {
+fn resumed_process_leaves_next_holders_lock_alone() {
     let server = RedisServer::start();
     let mut paused_holder = Child::hold(&server, TTL);
     assert!(paused_holder.line().starts_with("held "));
@@ -308,7 +308,7 @@ fn a_process_paused_past_its_ttl_does_not_take_the_lock_from_the_next_holder() {
 }
 
 #[test]
-fn a_process_that_ends_in_order_leaves_its_lock_free() {
+fn lock_names_process_id_and_is_released_on_clean_exit() {
     let server = RedisServer::start();
     let mut child = Child::hold(&server, Duration::from_secs(600));
     assert!(child.line().starts_with("held "));

@@ -26,7 +26,7 @@ fn leaves_no_lock(how: &str) {
 }
 
 #[test]
-fn a_guard_that_is_dropped_at_the_end_of_main_leaves_no_lock() {
+fn exit_leaves_no_lock_however_guard_is_dropped() {
     leaves_no_lock("main on one thread");
     leaves_no_lock("main on several threads");
 }
@@ -58,7 +58,7 @@ fn a_panic_of_main_leaves_no_lock() {
 }
 
 #[test]
-fn a_server_that_hangs_holds_up_the_exit_for_a_second_at_most() {
+fn hung_server_delays_exit_only_briefly() {
     for how in ["main on one thread", "a task that ends with its runtime"] {
         let server = RedisServer::start();
         let process = holder(how, &server);
@@ -74,7 +74,7 @@ fn a_server_that_hangs_holds_up_the_exit_for_a_second_at_most() {
 }
 
 #[tokio::test]
-async fn a_waiter_gets_the_lock_of_a_process_that_exits_or_stops_right_after_its_call() {
+async fn waiter_acquires_after_holder_exits_or_stops_right_after_call() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
         for how in ["exit after a call", "SIGSTOP after a call"] {

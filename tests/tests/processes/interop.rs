@@ -38,7 +38,7 @@ fn plain_release(server: &RedisServer, key: &str, token: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_plain_client_excludes_us() {
+async fn plain_client_excludes_us_until_it_releases() {
     let (server, manager) = without_namespace().await;
     assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
@@ -76,7 +76,7 @@ async fn a_waiter_gets_the_lock_that_a_plain_client_released() {
 }
 
 #[tokio::test]
-async fn a_waiter_gets_the_lock_that_a_plain_client_let_expire() {
+async fn waiter_acquires_when_plain_clients_lock_expires() {
     let (server, manager) = without_namespace().await;
     assert!(plain_acquire(&server, "order:42", "theirs", "1000"));
     let waiting = manager.lock("order:42").wait(LONG).acquire();
@@ -85,7 +85,7 @@ async fn a_waiter_gets_the_lock_that_a_plain_client_let_expire() {
 }
 
 #[tokio::test]
-async fn a_plain_client_is_excluded_by_us() {
+async fn plain_client_can_neither_acquire_nor_release_our_lock() {
     let (server, manager) = without_namespace().await;
     let _guard = manager.lock("order:42").acquire().await.unwrap();
     assert!(!plain_acquire(&server, "order:42", "theirs", "60000"));
@@ -115,7 +115,7 @@ async fn a_plain_release_with_another_token_leaves_our_lock_alone() {
 }
 
 #[tokio::test]
-async fn our_release_after_our_loss_leaves_a_plain_clients_lock_alone() {
+async fn release_of_lost_lease_leaves_plain_clients_lock_alone() {
     let (server, manager) = without_namespace().await;
     let guard = manager
         .lock("order:42")
@@ -143,7 +143,7 @@ async fn a_plain_clients_lock_is_shown_with_its_token_and_no_owner() {
 }
 
 #[tokio::test]
-async fn a_plain_lock_without_a_ttl_excludes_us() {
+async fn plain_lock_without_ttl_excludes_us() {
     let (server, manager) = without_namespace().await;
     server.cli(&["SET", "order:42", "theirs"]);
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
@@ -190,7 +190,7 @@ fn redis_py(python: &OsString, server: &RedisServer, script: &str) -> String {
 const ACQUIRE: &str = "print(Lock(client, 'order:42', timeout=60).acquire(blocking=False))";
 
 #[tokio::test]
-async fn redis_py_is_excluded_by_us() {
+async fn redis_py_can_neither_acquire_nor_release_our_lock() {
     let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
     let _guard = manager.lock("order:42").acquire().await.unwrap();
@@ -213,7 +213,7 @@ async fn redis_py_gets_the_lock_that_we_released() {
 }
 
 #[tokio::test]
-async fn redis_py_excludes_us() {
+async fn redis_py_excludes_us_until_it_releases() {
     let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
     assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
@@ -282,7 +282,7 @@ fn node_redlock(node: &OsString, server: &RedisServer, script: &str) -> String {
 const LOCK: &str = "return redlock.acquire(key, 60000).then(() => 'locked', () => 'refused');";
 
 #[tokio::test]
-async fn node_redlock_is_excluded_by_us_until_we_release() {
+async fn node_redlock_cannot_acquire_until_we_release() {
     let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").acquire().await.unwrap();

@@ -6,7 +6,7 @@ use lock_runtime::store::conformance::{check, check_with_min_ttl};
 use crate::test_store::{Fault, FullStore, MIN_TTL, Method, Quirk, TestStore, ms};
 
 #[tokio::test]
-async fn correct_stores_pass_also_if_they_are_far_away_or_round_up_to_seconds() {
+async fn correct_stores_pass_despite_latency_or_rounded_ttl() {
     let stores = [
         TestStore::default(),
         TestStore::with_rtt(ms(80)),
@@ -19,13 +19,13 @@ async fn correct_stores_pass_also_if_they_are_far_away_or_round_up_to_seconds() 
 }
 
 #[tokio::test]
-async fn store_with_a_minimum_ttl_passes_given_that_limit() {
+async fn store_with_minimum_ttl_passes_given_that_limit() {
     let store = FullStore(TestStore::with_quirk(Quirk::HasMinTtl));
     check_with_min_ttl(MIN_TTL, async || store.clone()).await.unwrap();
 }
 
 #[tokio::test]
-async fn each_broken_store_fails_the_rule_that_it_breaks() {
+async fn each_broken_store_fails_its_rule() {
     let cases = [
         (Quirk::ReleaseIgnoresToken, "release_checks_the_token"),
         (Quirk::RenewIgnoresToken, "renew_checks_the_token"),
@@ -81,7 +81,7 @@ async fn each_broken_store_fails_the_rule_that_it_breaks() {
 }
 
 #[tokio::test]
-async fn an_error_or_a_panic_of_the_store_is_reported_with_its_rule() {
+async fn store_error_or_panic_is_reported_with_its_rule() {
     for (fault, text) in [
         (Fault::Fails, "`try_acquire` failed: the connection was reset"),
         (Fault::Panics, "a bug in the store"),
@@ -97,7 +97,7 @@ async fn an_error_or_a_panic_of_the_store_is_reported_with_its_rule() {
 }
 
 #[tokio::test]
-async fn a_store_that_forgets_its_locks_when_a_client_connects_fails() {
+async fn store_that_clears_locks_on_connect_fails() {
     let store = TestStore::default();
     let connect = async || {
         store.clear();

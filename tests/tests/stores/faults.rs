@@ -21,7 +21,7 @@ async fn until_free(store: &TestStore, key: &str) {
 }
 
 #[tokio::test]
-async fn a_broken_store_makes_calls_unavailable_and_leases_lost_on_time_and_harms_no_other_manager() {
+async fn broken_store_fails_calls_and_leases_of_its_manager_only() {
     let cases = [
         (Fault::Fails, "the connection was reset"),
         (Fault::Refuses, "permission denied"),
@@ -56,7 +56,7 @@ async fn a_broken_store_makes_calls_unavailable_and_leases_lost_on_time_and_harm
 }
 
 #[tokio::test]
-async fn a_permanent_error_is_neither_retried_nor_followed_by_a_release() {
+async fn permanent_error_causes_neither_retry_nor_release() {
     let store = TestStore::default();
     store.break_down(Fault::Refuses);
     let locks = manager(&store).await;
@@ -66,7 +66,7 @@ async fn a_permanent_error_is_neither_retried_nor_followed_by_a_release() {
 }
 
 #[tokio::test]
-async fn a_call_whose_first_reply_is_lost_does_not_conflict_with_itself() {
+async fn call_with_lost_reply_does_not_conflict_with_itself() {
     let store = TestStore::with_rtt(ms(40));
     store.inject(Method::Acquire, Fault::FailsAfterApplying, 2);
     store.inject(Method::Release, Fault::Fails, 2);
@@ -77,7 +77,7 @@ async fn a_call_whose_first_reply_is_lost_does_not_conflict_with_itself() {
 }
 
 #[tokio::test]
-async fn an_outage_leaves_one_token_to_clean_up_however_many_calls_fail() {
+async fn failing_calls_in_outage_send_only_one_acquire() {
     let store = TestStore::with_rtt(ms(10));
     store.break_down(Fault::Fails);
     let locks = manager(&store).await;
@@ -94,7 +94,7 @@ async fn an_outage_leaves_one_token_to_clean_up_however_many_calls_fail() {
 }
 
 #[tokio::test]
-async fn a_grant_whose_caller_has_gone_is_released_before_the_next_call_asks() {
+async fn abandoned_grant_is_released_before_next_acquire() {
     for fault in [None, Some(Fault::HangsAfterApplying), Some(Fault::FailsAfterApplying)] {
         let store = TestStore::with_rtt(ms(200));
         fault
@@ -117,7 +117,7 @@ async fn a_grant_whose_caller_has_gone_is_released_before_the_next_call_asks() {
 }
 
 #[tokio::test]
-async fn an_acquire_that_arrives_after_its_release_is_released_again() {
+async fn acquire_arriving_after_its_release_is_released_again() {
     let store = TestStore::default();
     store.inject(Method::Acquire, Fault::ArrivesLate(ms(1_500)), 1);
     let locks = manager(&store).await;
@@ -142,7 +142,7 @@ async fn an_acquire_that_arrives_after_its_release_is_released_again() {
 }
 
 #[tokio::test]
-async fn a_failed_release_is_retried_and_a_lost_reply_to_one_is_no_lost_lease() {
+async fn failed_release_is_retried_and_not_reported_as_loss() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     store.inject(Method::Release, Fault::FailsAfterApplying, 1);
@@ -157,7 +157,7 @@ async fn a_failed_release_is_retried_and_a_lost_reply_to_one_is_no_lost_lease() 
 }
 
 #[tokio::test]
-async fn a_lease_counts_from_its_request_and_a_slow_store_still_works() {
+async fn lease_on_slow_store_counts_from_its_request() {
     let store = TestStore::with_rtt(ms(1_200));
     let guard = manager(&store).await.lock("a").ttl(ms(12_000)).acquire().await.unwrap();
     assert!(guard.lease().remaining() <= ms(10_800));
@@ -166,7 +166,7 @@ async fn a_lease_counts_from_its_request_and_a_slow_store_still_works() {
 }
 
 #[tokio::test]
-async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
+async fn hanging_keys_do_not_block_other_keys() {
     let store = TestStore::default();
     store.state().faulty_key = Some("stuck");
     store.break_down(Fault::Hangs);
@@ -188,7 +188,7 @@ async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
 }
 
 #[tokio::test]
-async fn a_release_that_nobody_polls_does_not_block_its_key() {
+async fn unpolled_release_does_not_block_its_key() {
     let locks = manager(&TestStore::with_rtt(ms(40))).await;
     let mut release = std::pin::pin!(locks.lock("a").acquire().await.unwrap().release());
     drop(futures_util::poll!(&mut release));
@@ -198,7 +198,7 @@ async fn a_release_that_nobody_polls_does_not_block_its_key() {
 
 /// The repeated releases after a lost reply end with the ttl, so they do not help here.
 #[tokio::test]
-async fn a_slow_grant_is_released_when_it_arrives() {
+async fn slow_grant_is_released_when_it_arrives() {
     let store = TestStore::default();
     store.inject(Method::Acquire, Fault::IsSlow(ms(4_200)), 1);
     let locks = manager(&store).await;
@@ -213,7 +213,7 @@ async fn a_slow_grant_is_released_when_it_arrives() {
 }
 
 #[tokio::test]
-async fn a_shutdown_releases_held_locks_and_those_that_are_granted_during_it() {
+async fn shutdown_releases_held_locks_and_late_grants() {
     let store = TestStore::with_rtt(ms(200));
     let locks = manager(&store).await;
     let _guard = locks.lock("held").ttl(LONG).acquire().await.unwrap();
@@ -229,7 +229,7 @@ async fn a_shutdown_releases_held_locks_and_those_that_are_granted_during_it() {
 
 /// A store may share a connection pool with the application.
 #[tokio::test]
-async fn the_runtime_of_a_store_outlives_the_manager() {
+async fn runtime_of_store_outlives_manager() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     locks.lock("a").acquire().await.unwrap().release().await.unwrap();
@@ -247,7 +247,7 @@ async fn the_runtime_of_a_store_outlives_the_manager() {
 }
 
 #[tokio::test]
-async fn a_slow_grant_is_not_reported_as_a_late_renewal() {
+async fn slow_grant_is_not_reported_as_late_renewal() {
     let (traces, stopwatch, store) = (Traces::of_process(), Stopwatch::start(), TestStore::default());
     store.inject(Method::Acquire, Fault::IsSlow(ms(3_000)), 1);
     let request = manager(&store).await.lock("slow").ttl(ms(6_000)).renew_every(ms(500));
@@ -282,7 +282,7 @@ impl LockStore for Sharded {
 }
 
 #[tokio::test]
-async fn a_few_probes_that_hit_a_dead_shard_do_not_open_the_circuit_breaker() {
+async fn few_probes_on_dead_shard_keep_circuit_breaker_closed() {
     let locks = manager(&Sharded::default()).await;
     let failed = locks.lock("dead").wait(ms(5_500)).acquire().await;
     assert!(failed.unwrap_err().is_unavailable());
@@ -290,7 +290,7 @@ async fn a_few_probes_that_hit_a_dead_shard_do_not_open_the_circuit_breaker() {
 }
 
 #[tokio::test]
-async fn renewals_that_hang_for_some_keys_cost_no_other_lease() {
+async fn hanging_renewals_cost_no_other_lease() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let acquire = async |number: usize| {

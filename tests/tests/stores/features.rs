@@ -25,7 +25,7 @@ fn locks() -> LockManager {
 }
 
 #[tokio::test]
-async fn what_a_store_cannot_do_is_unsupported_before_any_request() {
+async fn unsupported_features_fail_before_any_request() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let _default = locks.set_default();
@@ -52,7 +52,7 @@ async fn what_a_store_cannot_do_is_unsupported_before_any_request() {
 }
 
 #[tokio::test]
-async fn a_setting_for_servers_is_refused() {
+async fn min_replicas_is_invalid_for_store() {
     let error = LockManager::builder()
         .store(TestStore::default())
         .min_replicas(1)
@@ -72,7 +72,7 @@ async fn a_setting_for_servers_is_refused() {
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_and_is_lost_when_its_lock_is_gone() {
+async fn lease_is_renewed_until_its_lock_is_deleted() {
     let store = TestStore::default();
     let guard = manager(&store).await.lock("a").ttl(ms(3_000)).acquire().await.unwrap();
     until_renewed(guard.lease()).await;
@@ -81,7 +81,7 @@ async fn a_lease_is_renewed_and_is_lost_when_its_lock_is_gone() {
 }
 
 #[tokio::test]
-async fn hold_at_least_keeps_the_lock_for_the_rest_of_its_time() {
+async fn hold_at_least_keeps_lock_after_release() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let guard = locks
@@ -97,7 +97,7 @@ async fn hold_at_least_keeps_the_lock_for_the_rest_of_its_time() {
 }
 
 #[tokio::test]
-async fn with_inspect_operators_see_the_holder_and_can_release_its_lock() {
+async fn inspect_and_force_release_work_if_store_supports_inspect() {
     let store = FullStore::default();
     let (locks, operator) = (manager(&store).await, manager(&store).await);
     let guard = locks.lock("a").name("ship").ttl(ms(3_000)).acquire().await.unwrap();
@@ -109,7 +109,7 @@ async fn with_inspect_operators_see_the_holder_and_can_release_its_lock() {
 }
 
 #[tokio::test]
-async fn inspect_is_retried_after_a_transient_error() {
+async fn inspect_is_retried_after_transient_error() {
     let store = FullStore::default();
     let locks = manager(&store).await;
     store.0.inject(Method::Inspect, Fault::Fails, 1);
@@ -117,7 +117,7 @@ async fn inspect_is_retried_after_a_transient_error() {
 }
 
 #[tokio::test]
-async fn with_ordered_fencing_tokens_a_call_gets_all_its_keys_or_none() {
+async fn multi_key_call_gets_all_keys_or_none() {
     let store = FullStore(TestStore::with_rtt(ms(10)));
     let (locks, other) = (manager(&store).await, manager(&store).await);
     let single = other.lock("b").acquire().await.unwrap();
@@ -139,7 +139,7 @@ async fn with_ordered_fencing_tokens_a_call_gets_all_its_keys_or_none() {
 }
 
 #[tokio::test]
-async fn a_standby_leads_after_the_leader_has_resigned() {
+async fn standby_leads_after_leader_resigns() {
     let store = TestStore::default();
     let first = manager(&store).await.lock("leader").campaign().unwrap();
     assert!(first.changed().await);
@@ -151,7 +151,7 @@ async fn a_standby_leads_after_the_leader_has_resigned() {
 }
 
 #[tokio::test]
-async fn a_leader_re_enters_its_lock_and_leads_again_after_a_loss() {
+async fn leader_reenters_its_lock_and_leads_again_after_loss() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let mut fences = Vec::new();
@@ -173,7 +173,7 @@ async fn a_leader_re_enters_its_lock_and_leads_again_after_a_loss() {
 }
 
 #[tokio::test]
-async fn a_shielded_body_keeps_its_lock_after_its_caller_is_dropped() {
+async fn shielded_body_keeps_lock_after_caller_is_dropped() {
     let store = TestStore::with_rtt(ms(40));
     let request = manager(&store).await.lock("a").ttl(LONG);
     let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());

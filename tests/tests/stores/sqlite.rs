@@ -9,7 +9,7 @@ use lock_tests::sqlite_store::SqliteStore;
 use lock_tests::{contest, eventually_blocking};
 
 #[tokio::test]
-async fn it_conforms() {
+async fn sqlite_store_passes_conformance_suite() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("locks.db");
     check(async || SqliteStore::open(&path).unwrap()).await.unwrap();
@@ -40,7 +40,7 @@ async fn late_renewal_counts_its_ttl_from_the_write() {
 }
 
 #[test]
-fn processes_that_are_killed_and_paused_never_hold_a_lock_together() {
+fn killed_and_paused_processes_never_overlap() {
     let folder = tempfile::tempdir().unwrap();
     let (database, log) = (folder.path().join("locks.db"), tempfile::NamedTempFile::new().unwrap());
     let start = |_| {

@@ -14,7 +14,7 @@ use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn a_call_does_not_share_a_refusal_that_is_older_than_itself() {
+async fn call_does_not_reuse_refusal_from_before_its_start() {
     let store = TestStore::with_rtt(ms(400));
     let locks = manager(&store).await;
     store.try_acquire("a", "other", LONG).await.unwrap();
@@ -28,7 +28,7 @@ async fn a_call_does_not_share_a_refusal_that_is_older_than_itself() {
 }
 
 #[tokio::test]
-async fn a_thousand_calls_for_keys_of_their_own_succeed_at_80_ms() {
+async fn thousand_calls_for_separate_keys_succeed_at_80_ms() {
     let locks = manager(&TestStore::with_rtt(ms(80))).await;
     let call = async |number: u32| locks.lock(number.to_string()).wait(LONG).acquire().await.map(drop);
     let calls = within(ms(4_000), "the calls", join_all((0..1_000).map(call))).await;
@@ -36,7 +36,7 @@ async fn a_thousand_calls_for_keys_of_their_own_succeed_at_80_ms() {
 }
 
 #[tokio::test]
-async fn each_waiter_gets_its_own_grant_from_the_store_with_its_own_ttl() {
+async fn each_waiter_gets_own_grant_with_own_ttl() {
     let store = TestStore::with_rtt(ms(4));
     let locks = manager(&store).await;
     let inside = AtomicU32::new(0);
@@ -64,7 +64,7 @@ async fn each_waiter_gets_its_own_grant_from_the_store_with_its_own_ttl() {
 }
 
 #[tokio::test]
-async fn released_wakes_a_waiter_that_would_not_poll_for_minutes() {
+async fn released_method_wakes_waiter_with_long_backoff() {
     let store = FullStore::default();
     let guard = manager(&store).await.lock("a").acquire().await.unwrap();
     let waiter = tokio::spawn(
@@ -81,7 +81,7 @@ async fn released_wakes_a_waiter_that_would_not_poll_for_minutes() {
 }
 
 #[tokio::test]
-async fn false_reports_of_a_release_cause_no_busy_loop() {
+async fn false_release_reports_cause_no_busy_loop() {
     let store = FullStore(TestStore::with_quirk(Quirk::ReleasedReturnsAtOnce));
     let _guard = manager(&store).await.lock("a").acquire().await.unwrap();
     let started = std::time::Instant::now();
@@ -119,7 +119,7 @@ async fn a_busy_process_lets_another_one_in(store: impl LockStore + Clone, worke
 }
 
 #[tokio::test]
-async fn a_process_that_keeps_a_lock_busy_lets_another_one_in() {
+async fn busy_process_does_not_starve_another() {
     tokio::join!(
         a_busy_process_lets_another_one_in(TestStore::default(), 5),
         a_busy_process_lets_another_one_in(TestStore::default(), 1),
@@ -128,7 +128,7 @@ async fn a_process_that_keeps_a_lock_busy_lets_another_one_in() {
 }
 
 #[tokio::test]
-async fn the_pause_for_other_processes_is_shorter_than_a_call_waits() {
+async fn pause_for_other_processes_times_out_no_local_waiter() {
     let locks = manager(&TestStore::default()).await;
     let stopwatch = Stopwatch::start();
     let worker = async || {
@@ -146,7 +146,7 @@ async fn the_pause_for_other_processes_is_shorter_than_a_call_waits() {
 }
 
 #[tokio::test]
-async fn a_call_for_several_keys_keeps_to_its_backoff_and_names_the_held_key() {
+async fn multi_key_call_follows_backoff_and_names_held_key() {
     let store = FullStore::default();
     let _guard = manager(&store).await.lock("b").acquire().await.unwrap();
     let request = manager(&store).await.lock_all(["a", "b"]).backoff(LONG, LONG);

@@ -32,7 +32,7 @@ fn warnings_of(server: &RedisServer) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_server_that_may_evict_locks_is_warned_about() {
+async fn eviction_policy_causes_warning() {
     collector::install();
     let server = evicting_server();
     let manager = manager(&server.url(), "one").await;
@@ -41,7 +41,7 @@ async fn a_server_that_may_evict_locks_is_warned_about() {
 }
 
 #[tokio::test]
-async fn a_server_as_it_should_be_is_not_warned_about() {
+async fn well_configured_server_causes_no_warning() {
     collector::install();
     let server = RedisServer::start();
     assert_acquires(&manager(&server.url(), "one").await, "job").await;
@@ -49,7 +49,7 @@ async fn a_server_as_it_should_be_is_not_warned_about() {
 }
 
 #[tokio::test]
-async fn each_member_of_a_redlock_group_is_looked_at() {
+async fn eviction_check_covers_each_redlock_server() {
     collector::install();
     let group = RedlockGroup::start(3);
     evict(&group.members[1], "volatile-ttl");
@@ -59,7 +59,7 @@ async fn each_member_of_a_redlock_group_is_looked_at() {
 }
 
 #[tokio::test]
-async fn the_master_that_the_sentinels_name_is_looked_at() {
+async fn eviction_check_covers_sentinel_master() {
     collector::install();
     let group = SentinelGroup::start();
     evict(&group.servers[0], "allkeys-lfu");
@@ -68,7 +68,7 @@ async fn the_master_that_the_sentinels_name_is_looked_at() {
 }
 
 #[tokio::test]
-async fn the_nodes_of_a_cluster_are_looked_at() {
+async fn eviction_check_covers_each_cluster_node() {
     collector::install();
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
@@ -81,7 +81,7 @@ async fn the_nodes_of_a_cluster_are_looked_at() {
 }
 
 #[tokio::test]
-async fn a_replica_is_refused_or_warned_about_when_a_manager_connects() {
+async fn connecting_to_replica_fails_or_warns() {
     collector::install();
     let replication = Replication::start(1);
     let replica = &replication.replicas[0];
@@ -100,7 +100,7 @@ async fn a_replica_is_refused_or_warned_about_when_a_manager_connects() {
 }
 
 #[tokio::test]
-async fn a_server_that_forbids_the_questions_gets_a_note_and_works() {
+async fn denied_info_and_config_cause_info_event_only() {
     collector::install();
     let server = evicting_server();
     server.user(
@@ -120,7 +120,7 @@ async fn a_server_that_forbids_the_questions_gets_a_note_and_works() {
 }
 
 #[tokio::test]
-async fn a_server_that_forbids_config_alone_is_asked_otherwise() {
+async fn eviction_check_works_without_config_command() {
     collector::install();
     let server = evicting_server();
     server.user("locker", "correct-horse", &["~lock:*", "&lock:*", "+@all", "-CONFIG"]);
@@ -130,7 +130,7 @@ async fn a_server_that_forbids_config_alone_is_asked_otherwise() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_too_old_is_an_error_or_a_warning_with_its_version() {
+async fn old_server_version_is_named_in_error_or_warning() {
     collector::install();
     let server = RedisServer::start();
     let url = rewriting_proxy_url(&server, with_version("2.8.99"));
@@ -145,7 +145,7 @@ async fn a_server_that_is_too_old_is_an_error_or_a_warning_with_its_version() {
 }
 
 #[tokio::test]
-async fn a_clock_that_differs_is_warned_about() {
+async fn clock_skew_causes_warning() {
     collector::install();
     let server = RedisServer::start();
     let url = rewriting_proxy_url(&server, with_clock_behind(3600));
@@ -156,7 +156,7 @@ async fn a_clock_that_differs_is_warned_about() {
 }
 
 #[tokio::test]
-async fn the_checks_do_not_make_connect_late_when_the_server_is_slow() {
+async fn checks_on_slow_server_keep_connect_within_limit() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     proxy.delay(std::time::Duration::from_millis(200));
@@ -165,7 +165,7 @@ async fn the_checks_do_not_make_connect_late_when_the_server_is_slow() {
 }
 
 #[tokio::test]
-async fn neither_a_policy_without_a_limit_nor_the_time_of_envoy_is_warned_about() {
+async fn unlimited_memory_and_envoy_time_format_cause_no_warning() {
     collector::install();
     let server = RedisServer::start_with(|config| {
         config.set("maxmemory-policy", "allkeys-lru");
@@ -181,7 +181,7 @@ async fn neither_a_policy_without_a_limit_nor_the_time_of_envoy_is_warned_about(
 }
 
 #[tokio::test]
-async fn a_replica_in_a_valkey_cluster_is_no_reason_to_refuse() {
+async fn replica_node_of_valkey_cluster_is_accepted() {
     let server = RedisServer::start();
     let url = rewriting_proxy_url(&server, |reply| {
         let as_valkey = reply.replace("redis_mode:standalone", "server_mode:cluster  ");

@@ -16,7 +16,7 @@ async fn refused(url: &str) -> LockError {
 }
 
 #[tokio::test]
-async fn locks_over_many_slots_exclude_and_come_free() {
+async fn locks_in_many_slots_exclude_and_are_released() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let names: Vec<_> = (0..40).map(|number| format!("order:{number}")).collect();
@@ -40,7 +40,7 @@ async fn locks_over_many_slots_exclude_and_come_free() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_but_one_counter_for_each_slot_that_had_a_lock() {
+async fn released_locks_leave_at_most_one_counter_per_slot() {
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
     let mut slots = HashSet::new();
@@ -63,7 +63,7 @@ async fn nothing_is_left_but_one_counter_for_each_slot_that_had_a_lock() {
 }
 
 #[tokio::test]
-async fn braces_in_a_key_and_an_empty_namespace_decide_the_slot_as_everywhere() {
+async fn keys_with_braces_map_to_standard_slots() {
     let cluster = ClusterGroup::start();
     let manager = LockManager::builder().url(cluster.url()).namespace("");
     let manager = manager.connect().await.unwrap();
@@ -91,7 +91,7 @@ async fn leases_on_all_nodes_are_renewed() {
 }
 
 #[tokio::test]
-async fn the_leases_of_each_slot_are_renewed_in_one_request() {
+async fn leases_of_one_slot_are_renewed_in_one_request() {
     const LEASES: usize = 20;
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
@@ -142,7 +142,7 @@ async fn the_leases_of_each_slot_are_renewed_in_one_request() {
 }
 
 #[tokio::test]
-async fn one_named_node_is_enough_for_all_locks_and_their_fences() {
+async fn one_seed_node_reaches_all_slots_with_increasing_fences() {
     let cluster = ClusterGroup::start();
     let url = format!("redis+cluster://127.0.0.1:{}", cluster.node(2).port());
     let managers = two_managers(&url).await;
@@ -158,7 +158,7 @@ async fn one_named_node_is_enough_for_all_locks_and_their_fences() {
 }
 
 #[tokio::test]
-async fn a_node_without_our_scripts_gets_them_again() {
+async fn scripts_are_reloaded_after_flush() {
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
@@ -173,7 +173,7 @@ async fn a_node_without_our_scripts_gets_them_again() {
 }
 
 #[tokio::test]
-async fn a_node_gets_our_scripts_while_another_hangs() {
+async fn scripts_are_reloaded_while_another_node_hangs() {
     let mut cluster = ClusterGroup::with_replicas();
     let manager = manager(&cluster.url(), "one").await;
     let key = cluster.key_on(0, "lock:");
@@ -186,7 +186,7 @@ async fn a_node_gets_our_scripts_while_another_hangs() {
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_does_not_disturb_the_locks_of_the_others() {
+async fn hung_node_does_not_affect_locks_on_other_nodes() {
     let mut cluster = ClusterGroup::start();
     // For as long as this test lasts, the others do not notice.
     for node in cluster.nodes() {
@@ -211,7 +211,7 @@ async fn a_node_that_hangs_does_not_disturb_the_locks_of_the_others() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_has_lost_slots_is_unavailable() {
+async fn cluster_with_uncovered_slots_is_unavailable() {
     let mut cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
     let key = cluster.key_on(1, "lock:");
@@ -254,7 +254,7 @@ async fn lost_replies_leave_one_holder_and_no_key() {
 }
 
 #[tokio::test]
-async fn a_release_wakes_a_waiter_wherever_the_lock_is() {
+async fn release_wakes_waiter_on_every_node() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let nodes: Vec<_> = cluster.nodes().iter().collect();
@@ -283,7 +283,7 @@ async fn an_operator_sees_the_holder_and_can_free_the_lock() {
 }
 
 #[tokio::test]
-async fn connect_works_while_a_named_node_is_dead_or_hung() {
+async fn connect_succeeds_while_seed_nodes_are_dead_or_hung() {
     let mut cluster = ClusterGroup::with_replicas();
     cluster.pause(3);
     cluster.kill(4);
@@ -291,7 +291,7 @@ async fn connect_works_while_a_named_node_is_dead_or_hung() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_in_no_cluster_is_an_error_that_says_so() {
+async fn connect_errors_name_their_cause() {
     let server = RedisServer::start();
     let error = refused(&format!("redis+cluster://127.0.0.1:{}", server.port())).await;
     assert!(error.to_string().to_lowercase().contains("cluster"), "{error}");
@@ -314,7 +314,7 @@ async fn a_cluster_has_no_database_but_the_first() {
 
 /// Then they say `?` for their host, also where they send a client on.
 #[tokio::test]
-async fn nodes_that_are_to_have_names_and_have_none_are_found_by_their_addresses() {
+async fn nodes_without_announced_hostname_are_reached_by_address() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         node.cli(&["CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname"]);

@@ -18,7 +18,7 @@ async fn until_replicated(cluster: &ClusterGroup, node: usize) {
 }
 
 #[tokio::test]
-async fn a_replicated_lease_outlives_the_death_of_its_master() {
+async fn replicated_lease_survives_killed_master() {
     let mut cluster = ClusterGroup::with_replicas();
     let [one, two] = two_managers(&cluster.url()).await;
     let slot = cluster.slot_of(LOCK);
@@ -38,7 +38,7 @@ async fn a_replicated_lease_outlives_the_death_of_its_master() {
 }
 
 #[tokio::test]
-async fn a_replicated_lease_outlives_a_master_that_hangs() {
+async fn replicated_lease_survives_hung_master() {
     let mut cluster = ClusterGroup::with_replicas();
     let [one, two] = two_managers(&cluster.url()).await;
     let slot = cluster.slot_of(LOCK);
@@ -55,7 +55,7 @@ async fn a_replicated_lease_outlives_a_master_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_failover_in_good_order_disturbs_nobody() {
+async fn replicated_lease_survives_manual_failover() {
     let cluster = ClusterGroup::with_replicas();
     let [one, two] = two_managers(&cluster.url()).await;
     let old = cluster.node_of(LOCK);
@@ -69,7 +69,7 @@ async fn a_failover_in_good_order_disturbs_nobody() {
 }
 
 #[tokio::test]
-async fn the_locks_of_the_other_masters_are_renewed_meanwhile() {
+async fn leases_on_other_masters_are_renewed_during_failover() {
     let mut cluster = ClusterGroup::with_replicas();
     let [one, two] = two_managers(&cluster.url()).await;
     let key = cluster.key_on(1, "lock:");
@@ -84,7 +84,7 @@ async fn the_locks_of_the_other_masters_are_renewed_meanwhile() {
 }
 
 #[tokio::test]
-async fn the_nodes_that_the_url_names_may_all_be_gone() {
+async fn locks_work_after_only_seed_node_dies() {
     let mut cluster = ClusterGroup::with_replicas();
     let url = format!("redis+cluster://127.0.0.1:{}", cluster.node(0).port());
     let [one, two] = two_managers(&url).await;

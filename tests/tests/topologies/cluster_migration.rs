@@ -35,7 +35,7 @@ async fn next_fence(manager: &LockManager) -> u64 {
 }
 
 #[tokio::test]
-async fn a_held_lock_moves_step_by_step_there_and_back() {
+async fn lease_stays_exclusive_at_each_migration_step() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -57,7 +57,7 @@ async fn a_held_lock_moves_step_by_step_there_and_back() {
 }
 
 #[tokio::test]
-async fn a_lock_that_moved_before_its_counter_stays_held() {
+async fn lease_survives_lock_and_counter_moving_separately() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -89,7 +89,7 @@ async fn a_counter_that_moved_before_its_lock_leaves_it_held() {
 }
 
 #[tokio::test]
-async fn several_locks_of_a_slot_that_are_on_both_sides_are_all_renewed() {
+async fn leases_on_both_sides_of_migration_are_renewed() {
     let cluster = ClusterGroup::start();
     let url = cluster.url();
     let manager = LockManager::builder().url(url).namespace("").connect().await.unwrap();
@@ -117,7 +117,7 @@ async fn several_locks_of_a_slot_that_are_on_both_sides_are_all_renewed() {
 }
 
 #[tokio::test]
-async fn a_release_finds_the_lock_while_its_slot_moves() {
+async fn release_finds_lock_during_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -130,7 +130,7 @@ async fn a_release_finds_the_lock_while_its_slot_moves() {
 }
 
 #[tokio::test]
-async fn fences_grow_while_the_slot_goes_round() {
+async fn fences_increase_across_migrations() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let slot = cluster.slot_of(LOCK);
@@ -156,7 +156,7 @@ async fn fences_grow_while_the_slot_goes_round() {
 }
 
 #[tokio::test]
-async fn a_manager_that_slept_through_the_move_is_sent_on() {
+async fn idle_manager_follows_redirect_after_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     assert_acquires(&one, "job").await;
@@ -189,7 +189,7 @@ async fn a_lock_has_one_holder_while_its_slot_moves_back_and_forth() {
 }
 
 #[tokio::test]
-async fn a_free_lock_can_be_had_again_when_its_slot_has_moved() {
+async fn free_lock_is_acquired_after_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     assert_acquires(&one, "job").await;
@@ -211,7 +211,7 @@ async fn a_free_lock_can_be_had_again_when_its_slot_has_moved() {
 const MOVED: [&str; 4] = ["nothing", LOCK, ":holders:", "lock:"];
 
 #[tokio::test]
-async fn shared_leases_and_permits_are_renewed_and_released_whichever_keys_have_moved() {
+async fn shared_leases_and_permits_work_whichever_keys_have_moved() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     for (round, moved) in MOVED.into_iter().enumerate() {
@@ -240,7 +240,7 @@ async fn shared_leases_and_permits_are_renewed_and_released_whichever_keys_have_
 }
 
 #[tokio::test]
-async fn a_shared_lock_that_was_released_while_its_slot_moved_does_not_last_for_its_ttl() {
+async fn shared_lock_released_during_migration_frees_before_ttl() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let request = one.lock("job").shared().ttl(Duration::from_secs(600));
@@ -253,7 +253,7 @@ async fn a_shared_lock_that_was_released_while_its_slot_moved_does_not_last_for_
 }
 
 #[tokio::test]
-async fn a_result_is_stored_found_and_forgotten_while_its_slot_moves() {
+async fn cached_result_is_stored_read_and_forgotten_during_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let mut migration = None;
@@ -271,7 +271,7 @@ async fn a_result_is_stored_found_and_forgotten_while_its_slot_moves() {
 }
 
 #[tokio::test]
-async fn a_key_that_moves_between_a_refused_set_and_its_pttl_is_a_conflict() {
+async fn key_moving_between_refused_set_and_pttl_is_conflict() {
     let cluster = ClusterGroup::behind_proxies();
     let [one, two] = two_managers(&cluster.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();

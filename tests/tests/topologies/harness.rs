@@ -25,7 +25,7 @@ fn replicas_have_what_their_master_has() {
 }
 
 #[test]
-fn sentinels_promote_a_replica_and_a_stale_master_stays_until_they_look() {
+fn sentinel_group_fails_over_and_demotes_stale_master() {
     let mut group = SentinelGroup::start_with(SentinelSetup {
         replicas: Some(2),
         sentinels: Some(3),
@@ -41,7 +41,7 @@ fn sentinels_promote_a_replica_and_a_stale_master_stays_until_they_look() {
 }
 
 #[test]
-fn a_slot_moves_with_its_keys_and_can_stand_in_between() {
+fn paused_migration_splits_keys_between_nodes() {
     let cluster = ClusterGroup::start();
     let old = cluster.node_of("{a}1");
     let new = (old + 1) % 3;

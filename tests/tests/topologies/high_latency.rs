@@ -23,7 +23,7 @@ async fn assert_calls_pass_proxies(locks: &LockManager, proxies: &[Proxy]) {
 }
 
 #[tokio::test]
-async fn an_acquire_and_a_release_each_take_a_round_trip() {
+async fn acquire_and_release_pass_proxy_on_every_topology() {
     each_topology(RTT, async |fixture| {
         assert_calls_pass_proxies(fixture.manager(), fixture.proxies()).await
     })
@@ -31,7 +31,7 @@ async fn an_acquire_and_a_release_each_take_a_round_trip() {
 }
 
 #[tokio::test]
-async fn the_new_master_is_as_far_away_as_the_old_one() {
+async fn sentinel_failover_keeps_simulated_latency() {
     let Remote::Sentinel(mut group) = Remote::start(Topology::Sentinel, RTT) else {
         panic!("another topology");
     };
@@ -41,7 +41,7 @@ async fn the_new_master_is_as_far_away_as_the_old_one() {
 }
 
 #[tokio::test]
-async fn a_thousand_calls_for_their_own_keys_all_run() {
+async fn thousand_calls_for_separate_keys_all_succeed() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, RTT).await;
         let call = |order| {
@@ -58,7 +58,7 @@ async fn a_thousand_calls_for_their_own_keys_all_run() {
 }
 
 #[tokio::test]
-async fn a_call_gets_two_hundred_keys_of_a_cluster() {
+async fn call_acquires_two_hundred_keys_in_cluster() {
     let fixture = Fixture::remote(Topology::Cluster, 2 * RTT).await;
     let keys = || (0..200).map(|seat| format!("seat:{seat}"));
     let guard = fixture
@@ -86,7 +86,7 @@ async fn a_call_gets_two_hundred_keys_of_a_cluster() {
 
 /// Otherwise calls with some keys in common would each take a part of them, and none would get all.
 #[tokio::test]
-async fn a_waiter_leaves_the_slots_behind_its_busy_key_alone() {
+async fn multi_key_waiter_leaves_slots_after_busy_key_free() {
     let fixture = Fixture::remote(Topology::Cluster, RTT).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let [first, busy, last] = ["{b}", "{c}", "{a}"]; // in the slots 3300, 7365 and 15495

@@ -46,13 +46,13 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
 }
 
 #[tokio::test]
-async fn an_operator_finds_holder_and_waiters_behind_sentinels() {
+async fn operator_sees_holder_and_waiters_on_every_topology() {
     let group = SentinelGroup::start();
     an_operator_finds_holder_and_waiters(&group.url()).await;
 }
 
 #[tokio::test]
-async fn an_operator_finds_holder_and_waiters_in_a_cluster() {
+async fn operator_inspects_and_force_releases_on_every_topology() {
     let cluster = ClusterGroup::start();
     an_operator_finds_holder_and_waiters(&cluster.url()).await;
 }
@@ -64,7 +64,7 @@ async fn an_operator_finds_holder_and_waiters_on_redlock_servers() {
 }
 
 #[tokio::test]
-async fn locks_of_all_nodes_of_a_cluster_are_listed() {
+async fn holders_lists_locks_of_all_cluster_nodes() {
     let cluster = ClusterGroup::start();
     let locks = manager(&cluster.url(), "one").await;
     let mut guards = Vec::new();
@@ -80,7 +80,7 @@ async fn locks_of_all_nodes_of_a_cluster_are_listed() {
 }
 
 #[tokio::test]
-async fn a_minority_of_redlock_servers_may_be_away_and_holds_no_lock() {
+async fn redlock_holders_needs_majority_and_ignores_minority_keys() {
     let mut group = RedlockGroup::start(3);
     let locks = manager(&group.url(), "one").await;
     let _guard = locks.lock("job").acquire().await.unwrap();

@@ -71,7 +71,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn calls_are_stored_in_one_slot_of_a_cluster_and_run_in_their_order() {
+async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
     let mut tickets = Vec::new();
@@ -95,7 +95,7 @@ async fn calls_are_stored_in_one_slot_of_a_cluster_and_run_in_their_order() {
 }
 
 #[tokio::test]
-async fn jobs_move_with_their_slot() {
+async fn jobs_run_in_order_across_slot_migration() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
     let tickets = shop.store("a", 5).await;
@@ -110,7 +110,7 @@ async fn jobs_move_with_their_slot() {
 }
 
 #[tokio::test]
-async fn jobs_that_were_replicated_outlive_the_death_of_their_master() {
+async fn replicated_jobs_survive_sentinel_failover() {
     let mut group = SentinelGroup::start();
     let shop = Shop::at(&group.url()).await;
     let tickets = shop.store("a", 5).await;

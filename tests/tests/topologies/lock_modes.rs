@@ -79,7 +79,7 @@ async fn check_shared_and_permits([one, two]: &[LockManager; 2]) {
 }
 
 #[tokio::test]
-async fn behind_sentinels() {
+async fn sentinel_supports_all_lock_modes() {
     let group = SentinelGroup::start();
     let managers = two_managers(&group.url()).await;
     check_multi_key(&managers).await;
@@ -87,7 +87,7 @@ async fn behind_sentinels() {
 }
 
 #[tokio::test]
-async fn in_a_cluster() {
+async fn cluster_supports_all_lock_modes() {
     let cluster = ClusterGroup::start();
     let managers = two_managers(&cluster.url()).await;
     check_multi_key(&managers).await;
@@ -95,7 +95,7 @@ async fn in_a_cluster() {
 }
 
 #[tokio::test]
-async fn in_a_cluster_behind_one_address() {
+async fn sharded_endpoint_supports_all_lock_modes() {
     let server = sharded_server();
     let managers = two_managers(&server.url()).await;
     check_multi_key(&managers).await;
@@ -103,7 +103,7 @@ async fn in_a_cluster_behind_one_address() {
 }
 
 #[tokio::test]
-async fn with_leases_that_replicas_confirm() {
+async fn min_replicas_supports_all_lock_modes() {
     let replication = Replication::start(1);
     let manager = async || {
         let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
@@ -117,7 +117,7 @@ async fn with_leases_that_replicas_confirm() {
 }
 
 #[tokio::test]
-async fn on_redlock_servers_several_locks_are_taken_and_the_rest_is_refused_with_the_reason() {
+async fn redlock_supports_multi_key_and_rejects_other_modes() {
     let group = RedlockGroup::start(3);
     let managers = two_managers(&group.url()).await;
     check_multi_key(&managers).await;

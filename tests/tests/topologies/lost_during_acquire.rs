@@ -75,7 +75,7 @@ async fn lose(key: &str, servers: &[RedisServer]) {
 }
 
 #[tokio::test]
-async fn on_redlock_a_lost_key_is_not_held_with_the_token_of_the_next_key() {
+async fn redlock_lost_key_is_not_held_with_next_keys_fence() {
     let group = RedlockGroup::start(3);
     let (one, to_one) = behind_proxies(&group, "one").await;
     let (two, to_two) = behind_proxies(&group, "two").await;
@@ -99,7 +99,7 @@ async fn on_redlock_a_lost_key_is_not_held_with_the_token_of_the_next_key() {
 }
 
 #[tokio::test]
-async fn on_redlock_a_late_vote_does_not_confirm_a_token_that_its_server_has_issued() {
+async fn redlock_late_vote_does_not_confirm_already_issued_fence() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
@@ -115,7 +115,7 @@ async fn on_redlock_a_late_vote_does_not_confirm_a_token_that_its_server_has_iss
 }
 
 #[tokio::test]
-async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after_its_vote() {
+async fn redlock_try_acquire_survives_server_hanging_after_vote() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
@@ -130,7 +130,7 @@ async fn on_redlock_a_call_that_does_not_wait_survives_a_server_that_hangs_after
 
 /// The last server's vote comes after the majority's, and must stand in for the one that hangs.
 #[tokio::test]
-async fn on_redlock_a_late_vote_confirms_the_token_of_a_multi_key_call() {
+async fn redlock_late_vote_confirms_fence_of_multi_key_call() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     delay_last_vote(&group, &proxies, 3, "first");
@@ -149,7 +149,7 @@ async fn on_redlock_a_late_vote_confirms_the_token_of_a_multi_key_call() {
 }
 
 #[tokio::test]
-async fn on_redlock_a_retry_does_not_conflict_with_the_locks_of_its_own_failed_attempt() {
+async fn redlock_retry_does_not_conflict_with_own_failed_attempt() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     freeze_before_the(2, "0:first", &proxies);
@@ -168,7 +168,7 @@ async fn on_redlock_a_retry_does_not_conflict_with_the_locks_of_its_own_failed_a
 }
 
 #[tokio::test]
-async fn in_a_cluster_a_lost_key_is_not_held_with_the_token_of_another_slot() {
+async fn cluster_lost_key_is_not_held_with_other_slots_fence() {
     let mut cluster = ClusterGroup::start();
     let (one, two) = (
         manager(&cluster.url(), "one").await,

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_lock_is_held_and_released_and_its_fences_grow() {
+async fn fences_increase_for_keys_in_any_slot() {
     let server = sharded_server();
     let managers = two_managers(&server.url()).await;
     for key in ["job", "order:1", "{shop}:7", "{}"] {
@@ -29,7 +29,7 @@ async fn a_lock_is_held_and_released_and_its_fences_grow() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_notified_of_the_release() {
+async fn release_wakes_waiter() {
     let server = sharded_server();
     let [one, two] = two_managers(&server.url()).await;
     let guard = one.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -42,7 +42,7 @@ async fn a_waiter_is_notified_of_the_release() {
 }
 
 #[tokio::test]
-async fn locks_of_many_slots_are_renewed_together() {
+async fn leases_in_many_slots_are_renewed_and_released() {
     let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
     let mut guards = Vec::new();
@@ -67,7 +67,7 @@ async fn an_operator_ends_a_hold() {
 }
 
 #[tokio::test]
-async fn locks_in_one_slot_share_a_helper_key() {
+async fn locks_in_one_slot_share_one_counter() {
     let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
     for number in 0..100 {
@@ -78,7 +78,7 @@ async fn locks_in_one_slot_share_a_helper_key() {
 
 /// Half of what is locked would be elsewhere: that is known at the start, whichever node it is.
 #[tokio::test]
-async fn one_node_of_several_is_refused_with_the_url_to_write() {
+async fn connect_to_single_cluster_node_suggests_cluster_url() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         let error = within(CALL_LIMIT, "connect", LockManager::connect(node.url()))

@@ -15,7 +15,7 @@ async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError>
 }
 
 #[tokio::test]
-async fn of_two_replicas_that_split_the_live_redlock_servers_one_runs_and_both_name_the_dead_server() {
+async fn split_vote_with_dead_server_runs_one_caller_and_warns() {
     let (mut group, traces) = (RedlockGroup::start(3), Traces::of_process());
     let replica = async |near: usize| {
         let rtt = |member| Duration::from_millis(if member == near { 0 } else { 12 });
@@ -39,7 +39,7 @@ async fn of_two_replicas_that_split_the_live_redlock_servers_one_runs_and_both_n
 }
 
 #[tokio::test]
-async fn a_lease_is_restored_on_the_redlock_server_that_replies_last() {
+async fn renewal_restores_key_on_slowest_server() {
     let group = RedlockGroup::behind_proxies(3);
     group.proxy(1).set_rtt(Duration::from_millis(50));
     let locks = manager(&group.url(), "one").await;
@@ -56,7 +56,7 @@ async fn a_lease_is_restored_on_the_redlock_server_that_replies_last() {
 }
 
 #[tokio::test]
-async fn a_split_vote_does_not_wait_long_for_a_redlock_server_that_is_known_to_hang() {
+async fn split_vote_does_not_wait_for_known_hung_server() {
     let (group, traces) = (RedlockGroup::behind_proxies(3), Traces::of_process());
     let locks = manager(&group.url(), "one").await;
     acquire_when_available(&locks, "warm-up").await.release().await.unwrap();
@@ -84,7 +84,7 @@ async fn a_split_vote_does_not_wait_long_for_a_redlock_server_that_is_known_to_h
 }
 
 #[tokio::test]
-async fn a_cluster_node_that_is_gone_or_hangs_costs_no_lease_on_the_others() {
+async fn dead_or_hung_node_costs_no_lease_on_other_nodes() {
     let check = async |hangs: bool| {
         let cluster = ClusterGroup::behind_proxies();
         let locks = manager(&cluster.url(), "one").await;
@@ -117,7 +117,7 @@ async fn a_cluster_node_that_is_gone_or_hangs_costs_no_lease_on_the_others() {
 }
 
 #[tokio::test]
-async fn a_call_for_two_keys_frees_the_one_while_the_node_of_the_other_hangs() {
+async fn multi_key_call_frees_key_while_other_node_hangs() {
     let cluster = ClusterGroup::behind_proxies();
     let locks = manager(&cluster.url(), "one").await;
     let [live, dead] = [0, 2].map(|node| cluster.key_on(node, "lock:job").replacen("lock:", "", 1));

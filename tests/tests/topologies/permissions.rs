@@ -64,7 +64,7 @@ fn assert_nothing_denied(server: &RedisServer) {
 }
 
 #[tokio::test]
-async fn one_server_needs_the_commands_of_the_locks_and_nothing_else() {
+async fn single_server_needs_only_listed_commands() {
     let server = RedisServer::start();
     create_user(&server, &[]);
     assert_lifecycle_at(&server.url_with(CREDENTIALS, ""), &[&server]).await;
@@ -72,7 +72,7 @@ async fn one_server_needs_the_commands_of_the_locks_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_missing_permission_is_named() {
+async fn error_names_missing_command() {
     for missing in LOCKS {
         let server = RedisServer::start();
         let all = LOCKS.iter().chain(&WAKE_UPS).chain(&WAIT_QUEUE);
@@ -102,7 +102,7 @@ async fn first_error(url: &str) -> Option<LockError> {
 }
 
 #[tokio::test]
-async fn the_keys_that_a_user_may_not_touch_are_an_error_about_permissions() {
+async fn denied_keys_cause_permission_error() {
     let server = RedisServer::start();
     let mut rules: Vec<_> = LOCKS
         .iter()
@@ -121,7 +121,7 @@ async fn the_keys_that_a_user_may_not_touch_are_an_error_about_permissions() {
 }
 
 #[tokio::test]
-async fn replicas_need_wait() {
+async fn min_replicas_needs_wait_command() {
     let replication = Replication::start(1);
     let connect = async |extra: &[&str]| {
         create_user(&replication.master, extra);
@@ -142,7 +142,7 @@ async fn replicas_need_wait() {
 }
 
 #[tokio::test]
-async fn a_master_behind_sentinels_needs_role() {
+async fn sentinel_master_needs_role_command() {
     let group = SentinelGroup::start();
     for server in &group.servers {
         create_user(server, &["ROLE"]);
@@ -153,7 +153,7 @@ async fn a_master_behind_sentinels_needs_role() {
 }
 
 #[tokio::test]
-async fn a_cluster_needs_the_map_of_its_slots() {
+async fn cluster_needs_cluster_slots_and_asking() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         create_user(node, &["CLUSTER|SLOTS", "ASKING"]);
@@ -166,7 +166,7 @@ async fn a_cluster_needs_the_map_of_its_slots() {
 }
 
 #[tokio::test]
-async fn a_cluster_user_who_may_not_read_the_slots_gets_an_error_that_says_so() {
+async fn cluster_error_names_denied_cluster_slots() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
         create_user(node, &[]);
@@ -179,7 +179,7 @@ async fn a_cluster_user_who_may_not_read_the_slots_gets_an_error_that_says_so() 
 }
 
 #[tokio::test]
-async fn the_members_of_a_redlock_group_need_info() {
+async fn redlock_needs_info_and_pubsub_numsub() {
     let group = RedlockGroup::start(3);
     for member in &group.members {
         create_user(member, &["INFO", "PUBSUB|NUMSUB"]);
@@ -193,7 +193,7 @@ async fn the_members_of_a_redlock_group_need_info() {
 }
 
 #[tokio::test]
-async fn a_redlock_user_without_info_is_refused_or_warned_about() {
+async fn redlock_without_info_fails_or_warns() {
     collector::install();
     let group = RedlockGroup::start(3);
     for member in &group.members {

@@ -70,7 +70,7 @@ async fn refusal(url: String) -> String {
 }
 
 #[tokio::test]
-async fn a_proxy_before_one_server_works_and_no_probe_is_left() {
+async fn proxy_to_one_server_works_and_leaves_no_probe_key() {
     let servers = [RedisServer::start()];
     let locks = manager(&routing(&servers, &[]), "one").await;
     assert_eq!(servers[0].keys(), [""; 0]);
@@ -78,7 +78,7 @@ async fn a_proxy_before_one_server_works_and_no_probe_is_left() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_spreads_keys_without_crossslot_is_refused() {
+async fn proxy_that_shards_without_crossslot_is_rejected() {
     let servers = [(); 3].map(|()| RedisServer::start());
     let text = refusal(routing(&servers, &[])).await;
     assert!(text.contains("spreads keys over several servers"), "{text}");
@@ -86,7 +86,7 @@ async fn a_proxy_that_spreads_keys_without_crossslot_is_refused() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_closes_the_connection_at_unknown_commands_is_refused() {
+async fn proxy_that_disconnects_on_unknown_commands_is_rejected() {
     let servers = [RedisServer::start()];
     let text = refusal(routing(&servers, &["HELLO", "INFO", "TIME", "XADD"])).await;
     assert!(text.contains("twemproxy"), "{text}");

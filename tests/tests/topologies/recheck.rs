@@ -44,21 +44,21 @@ async fn is_found_free(url: &str, servers: &[&RedisServer], listeners: usize) {
 }
 
 #[tokio::test]
-async fn a_lock_that_comes_free_in_silence_is_found_behind_sentinels() {
+async fn poll_finds_silently_deleted_lock_on_sentinel() {
     let group = SentinelGroup::start();
     let servers: Vec<_> = group.servers.iter().collect();
     is_found_free(&group.url(), &servers, 1).await;
 }
 
 #[tokio::test]
-async fn a_lock_that_comes_free_in_silence_is_found_in_a_cluster() {
+async fn poll_finds_silently_deleted_lock_on_cluster() {
     let cluster = ClusterGroup::start();
     let nodes: Vec<_> = cluster.nodes().iter().collect();
     is_found_free(&cluster.url(), &nodes, 1).await;
 }
 
 #[tokio::test]
-async fn a_lock_that_comes_free_in_silence_is_found_on_redlock_servers() {
+async fn poll_finds_silently_deleted_lock_on_redlock() {
     let group = RedlockGroup::start(3);
     let members: Vec<_> = group.members.iter().collect();
     is_found_free(&group.url(), &members, 3).await;

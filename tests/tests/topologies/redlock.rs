@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_lock_is_on_every_member_with_its_ttl_and_its_owner() {
+async fn lock_is_on_every_server_until_release() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "api-1").await;
     let guard = manager.lock("job").acquire().await.unwrap();
@@ -49,7 +49,7 @@ async fn two_managers_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn the_builder_s_form_takes_urls_of_any_kind_of_server() {
+async fn builder_accepts_tcp_and_unix_socket_urls() {
     let group = RedlockGroup::start(3);
     let mut urls = group.urls();
     urls[1] = group.members[1].unix_url();
@@ -60,7 +60,7 @@ async fn the_builder_s_form_takes_urls_of_any_kind_of_server() {
 }
 
 #[tokio::test]
-async fn the_url_names_the_database_of_all_members() {
+async fn url_database_applies_to_all_servers() {
     let group = RedlockGroup::start(3);
     let manager = manager(&format!("{}/2", group.url()), "one").await;
     let _guard = manager.lock("job").acquire().await.unwrap();
@@ -68,7 +68,7 @@ async fn the_url_names_the_database_of_all_members() {
 }
 
 #[tokio::test]
-async fn with_a_minority_dead_locks_come_and_go_quickly() {
+async fn calls_stay_fast_while_minority_is_dead_or_hung() {
     let mut group = RedlockGroup::start(5);
     let [one, two] = two_managers(&group.url()).await;
     group.members[1].kill();
@@ -94,7 +94,7 @@ async fn with_a_minority_hung_locks_come_and_go_quickly() {
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_costs_a_short_lease_a_tenth_of_its_ttl() {
+async fn hung_server_timeout_scales_with_short_ttl() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "warm-up").await;
@@ -118,7 +118,7 @@ async fn without_a_living_majority_it_is_unavailable() {
 }
 
 #[tokio::test]
-async fn without_an_answering_majority_it_is_unavailable() {
+async fn hung_majority_is_unavailable_and_keeps_no_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     group.members[0].pause();
@@ -133,7 +133,7 @@ async fn without_an_answering_majority_it_is_unavailable() {
 }
 
 #[tokio::test]
-async fn a_reply_of_a_minority_is_no_conflict() {
+async fn dead_majority_is_unavailable_and_not_conflict() {
     let mut group = RedlockGroup::start(5);
     let [one, two] = two_managers(&group.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();
@@ -144,7 +144,7 @@ async fn a_reply_of_a_minority_is_no_conflict() {
 }
 
 #[tokio::test]
-async fn a_refused_attempt_leaves_no_keys() {
+async fn refused_attempt_leaves_no_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     for member in 0..2 {
@@ -159,7 +159,7 @@ async fn a_refused_attempt_leaves_no_keys() {
 }
 
 #[tokio::test]
-async fn a_failed_attempt_leaves_no_keys() {
+async fn failed_attempt_leaves_no_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     for member in 0..2 {
@@ -170,7 +170,7 @@ async fn a_failed_attempt_leaves_no_keys() {
 }
 
 #[tokio::test]
-async fn a_foreign_key_on_a_minority_does_not_stand_in_the_way() {
+async fn foreign_key_on_minority_does_not_block_acquire() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     group.members[2].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
@@ -184,7 +184,7 @@ async fn a_foreign_key_on_a_minority_does_not_stand_in_the_way() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_on_a_majority_is_an_error_of_its_own() {
+async fn wrong_type_on_majority_is_wrong_type_error() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     for member in 0..2 {
@@ -196,7 +196,7 @@ async fn a_key_of_another_type_on_a_majority_is_an_error_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_release_wakes_a_waiter() {
+async fn release_wakes_waiter_with_or_without_dead_minority() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let guard = one.lock("job").acquire().await.unwrap();

@@ -9,7 +9,7 @@ use crate::redlock_fan_out::connect;
 use crate::support::{LONG, until_no_lock_is_left};
 
 #[tokio::test]
-async fn calls_use_the_other_members_while_a_member_is_out_of_reach() {
+async fn unreachable_server_delays_no_call_and_keeps_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = connect(&group).await;
     group.proxy(1).refuse(true);
@@ -37,7 +37,7 @@ async fn calls_use_the_other_members_while_a_member_is_out_of_reach() {
 }
 
 #[tokio::test]
-async fn a_release_follows_its_acquire_on_every_member() {
+async fn release_never_overtakes_acquire_on_slow_servers() {
     let group = RedlockGroup::behind_proxies(5);
     let manager = connect(&group).await;
     for member in [1, 3] {
@@ -63,7 +63,7 @@ async fn a_release_follows_its_acquire_on_every_member() {
 }
 
 #[tokio::test]
-async fn a_request_that_arrives_after_the_release_leaves_no_key() {
+async fn acquire_arriving_after_release_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = connect(&group).await;
     group.proxy(1).freeze();
@@ -78,7 +78,7 @@ async fn a_request_that_arrives_after_the_release_leaves_no_key() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_between_acquire_and_release_leaves_no_key() {
+async fn lost_acquire_reply_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = connect(&group).await;
     // The request arrives, and its answer never does.
@@ -117,7 +117,7 @@ async fn a_majority_that_hangs_grants_no_lock_and_keeps_no_key() {
 }
 
 #[test]
-fn a_runtime_that_ends_while_members_are_late_leaves_no_key() {
+fn runtime_ending_while_servers_lag_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(5);
     for ends_before_the_release in [true, false] {
         let runtime = Builder::new_multi_thread()

@@ -38,7 +38,7 @@ async fn assert_sent_to_all<T: Send + 'static>(
 }
 
 #[tokio::test]
-async fn all_members_are_asked_before_any_has_answered() {
+async fn requests_reach_all_servers_before_any_reply() {
     let group = RedlockGroup::behind_proxies(5);
     let (manager, key) = (connect(&group).await, "job");
     // Waits, so that an attempt that timed out on a loaded machine is retried.

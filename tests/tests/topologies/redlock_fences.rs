@@ -26,7 +26,7 @@ async fn next_fence(manager: &LockManager) -> u64 {
 }
 
 #[tokio::test]
-async fn a_majority_without_the_member_that_was_ahead_gives_a_higher_fence() {
+async fn fence_increases_without_server_that_had_highest_counter() {
     let mut group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let ahead = next_fence(&manager).await + AHEAD;
@@ -42,7 +42,7 @@ async fn a_majority_without_the_member_that_was_ahead_gives_a_higher_fence() {
 }
 
 #[tokio::test]
-async fn fences_grow_while_the_majority_goes_round_and_each_member_was_ahead_once() {
+async fn fences_increase_while_majority_rotates() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let mut last = next_fence(&one).await;
@@ -69,7 +69,7 @@ async fn fences_grow_while_the_majority_goes_round_and_each_member_was_ahead_onc
 }
 
 #[tokio::test]
-async fn the_counter_of_a_majority_is_no_lower_than_the_fence_before_the_body_starts() {
+async fn majority_stores_fence_before_acquire_returns() {
     let group = RedlockGroup::start(5);
     let manager = manager(&group.url(), "one").await;
     for round in 0..5 {
@@ -91,7 +91,7 @@ async fn the_counter_of_a_majority_is_no_lower_than_the_fence_before_the_body_st
 /// Where nobody else counts, the proposals are above all counters, as soon as the manager has heard
 /// of all of these.
 #[tokio::test]
-async fn an_acquire_and_a_release_ask_each_member_once() {
+async fn acquire_and_release_each_run_one_script_per_server() {
     let group = RedlockGroup::start(5);
     let manager = manager(&group.url(), "one").await;
     let mut last = next_fence(&manager).await;
@@ -130,7 +130,7 @@ fn calls(member: &RedisServer, command: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn fences_grow_where_two_managers_take_turns_and_one_server_is_flushed() {
+async fn fences_increase_while_servers_are_flushed_in_turn() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let mut last = next_fence(&one).await;
@@ -183,13 +183,13 @@ async fn assert_tasks_take_turns(group: &RedlockGroup, tasks: usize, turns: usiz
 }
 
 #[tokio::test]
-async fn many_tasks_take_turns() {
+async fn contending_tasks_take_turns_with_increasing_fences() {
     let group = RedlockGroup::start(3);
     assert_tasks_take_turns(&group, 6, 5).await;
 }
 
 #[tokio::test]
-async fn many_tasks_take_turns_while_the_members_answer_at_different_speeds() {
+async fn contending_tasks_take_turns_despite_uneven_latency() {
     let group = RedlockGroup::behind_proxies(5);
     for (member, milliseconds) in [3, 0, 12, 7, 1].into_iter().enumerate() {
         group.proxy(member).delay(Duration::from_millis(milliseconds));

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_lease_is_renewed_while_a_minority_is_dead() {
+async fn lease_is_renewed_while_minority_is_dead_or_hung() {
     let mut group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -33,7 +33,7 @@ async fn a_lease_is_renewed_while_a_minority_hangs() {
 }
 
 #[tokio::test]
-async fn a_short_lease_outlives_its_ttl_while_a_minority_hangs() {
+async fn short_lease_outlives_its_ttl_while_minority_hangs() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let ttl = Duration::from_secs(2);
@@ -48,7 +48,7 @@ async fn a_short_lease_outlives_its_ttl_while_a_minority_hangs() {
 }
 
 #[tokio::test]
-async fn failed_rounds_do_not_end_a_lease_that_is_still_valid() {
+async fn failed_renewals_do_not_end_valid_lease() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
@@ -77,7 +77,7 @@ async fn is_lost_on_time(fault: impl FnOnce(&mut RedlockGroup)) {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_on_time_when_the_majority_hangs() {
+async fn lease_expires_on_time_without_majority() {
     is_lost_on_time(|group| {
         group.members[0].pause();
         group.members[2].pause();
@@ -95,7 +95,7 @@ async fn a_lease_is_lost_on_time_when_the_majority_is_killed() {
 }
 
 #[tokio::test]
-async fn a_lease_whose_key_a_majority_has_lost_is_lost_at_once() {
+async fn lease_is_missing_when_majority_loses_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     // Renewed rarely enough that both are gone at the same look.
@@ -111,7 +111,7 @@ async fn a_lease_whose_key_a_majority_has_lost_is_lost_at_once() {
 }
 
 #[tokio::test]
-async fn a_lease_is_lost_when_another_client_has_the_majority() {
+async fn lease_is_taken_when_other_client_has_majority() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
@@ -143,7 +143,7 @@ async fn a_member_that_lost_the_key_is_given_it_again() {
 }
 
 #[tokio::test]
-async fn a_lease_outlives_the_loss_of_each_member_s_key_one_after_the_other() {
+async fn lease_survives_key_loss_on_each_server_in_turn() {
     let group = RedlockGroup::start(3);
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -156,7 +156,7 @@ async fn a_lease_outlives_the_loss_of_each_member_s_key_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn a_member_that_hung_meanwhile_is_freed_when_it_wakes() {
+async fn release_reaches_paused_server_after_resume() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -168,7 +168,7 @@ async fn a_member_that_hung_meanwhile_is_freed_when_it_wakes() {
 }
 
 #[tokio::test]
-async fn a_member_that_was_out_of_reach_is_freed_when_it_comes_back() {
+async fn release_reaches_unreachable_server_after_reconnect() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -200,7 +200,7 @@ async fn a_member_that_hung_since_the_acquire_has_no_key_in_the_end() {
 }
 
 #[tokio::test]
-async fn a_release_counts_each_member_once_however_often_it_fails() {
+async fn release_counts_each_failing_server_once() {
     let mut group = RedlockGroup::behind_proxies(5);
     let manager = manager(&group.url(), "one").await;
     acquire_when_available(&manager, "warm-up")
@@ -268,7 +268,7 @@ async fn a_request_that_arrives_after_the_release_leaves_no_key() {
 }
 
 #[tokio::test]
-async fn a_request_that_arrives_while_its_manager_shuts_down_leaves_no_key() {
+async fn shutdown_waits_for_late_acquire_and_removes_its_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     acquire_when_available(&manager, "warm-up")
@@ -306,7 +306,7 @@ async fn lost_replies_of_a_member_leave_no_key_behind() {
 }
 
 #[tokio::test]
-async fn an_acquire_that_is_dropped_halfway_leaves_no_keys() {
+async fn cancelled_acquire_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     acquire_when_available(&manager, "warm-up")

@@ -13,7 +13,7 @@ async fn refused(url: &str) -> LockError {
 }
 
 #[tokio::test]
-async fn two_addresses_of_one_server_are_refused() {
+async fn duplicate_server_is_rejected() {
     let (one, another) = (RedisServer::start(), RedisServer::start());
     let url = format!(
         "redlock://127.0.0.1:{},localhost:{},127.0.0.1:{}",
@@ -42,7 +42,7 @@ async fn the_same_address_twice_is_refused() {
 }
 
 #[tokio::test]
-async fn two_addresses_of_one_server_never_make_a_majority() {
+async fn two_addresses_of_one_server_form_no_majority() {
     // The first is known to be the second only when it answers.
     let server = RedisServer::start();
     let url = format!(
@@ -57,7 +57,7 @@ async fn two_addresses_of_one_server_never_make_a_majority() {
 }
 
 #[tokio::test]
-async fn an_even_number_of_members_is_warned_about() {
+async fn even_number_of_servers_causes_warning() {
     collector::install();
     let group = RedlockGroup::start(4);
     let manager = LockManager::connect(group.url()).await.unwrap();
@@ -73,7 +73,7 @@ async fn connect_works_while_a_minority_is_dead() {
 }
 
 #[tokio::test]
-async fn connect_works_while_a_minority_hangs() {
+async fn connect_succeeds_while_minority_hangs() {
     let group = RedlockGroup::start(3);
     group.members[2].pause();
     works_in_time(&group).await;
@@ -87,7 +87,7 @@ async fn works_in_time(group: &RedlockGroup) {
 }
 
 #[tokio::test]
-async fn connect_without_a_majority_names_the_servers_that_do_not_answer() {
+async fn connect_without_majority_names_unresponsive_server() {
     let mut group = RedlockGroup::start(3);
     group.members[0].kill();
     group.members[1].pause();
@@ -99,7 +99,7 @@ async fn connect_without_a_majority_names_the_servers_that_do_not_answer() {
 }
 
 #[tokio::test]
-async fn servers_that_do_not_say_who_they_are_have_no_vote() {
+async fn servers_without_run_id_are_rejected() {
     let group = RedlockGroup::start(3);
     let nameless = |member| rewriting_proxy_url(member, |reply| reply.replace("run_id:", "who_is:"));
     let connecting = LockManager::builder()
@@ -110,7 +110,7 @@ async fn servers_that_do_not_say_who_they_are_have_no_vote() {
 }
 
 #[tokio::test]
-async fn a_url_without_members_is_invalid() {
+async fn url_without_valid_servers_is_invalid() {
     for url in ["redlock://", "redlock:///0", "redlock://127.0.0.1:99999,127.0.0.1:1"] {
         let error = refused(url).await;
         assert!(matches!(error, LockError::InvalidUrl { .. }), "{url}: {error:?}");
@@ -122,7 +122,7 @@ async fn a_url_without_members_is_invalid() {
 }
 
 #[tokio::test]
-async fn a_member_must_be_one_server() {
+async fn each_url_must_name_single_redis_server() {
     for member in [
         "memory://",
         "redlock://127.0.0.1:1",
@@ -137,7 +137,7 @@ async fn a_member_must_be_one_server() {
 }
 
 #[tokio::test]
-async fn a_member_that_comes_later_joins() {
+async fn server_that_was_dead_at_connect_joins_later() {
     let mut group = RedlockGroup::start(3);
     group.members[0].kill();
     let manager = LockManager::builder()

@@ -37,7 +37,7 @@ fn cut_off(group: &RedlockGroup, member: usize) {
 }
 
 #[tokio::test]
-async fn a_restarted_member_does_not_help_to_give_a_held_lock_out_twice() {
+async fn restarted_server_does_not_help_grant_held_lock() {
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, two] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
@@ -48,7 +48,7 @@ async fn a_restarted_member_does_not_help_to_give_a_held_lock_out_twice() {
 }
 
 #[tokio::test]
-async fn a_manager_that_comes_new_does_not_let_a_restarted_member_vote_either() {
+async fn new_manager_also_ignores_vote_of_restarted_server() {
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, _] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
@@ -62,7 +62,7 @@ async fn a_manager_that_comes_new_does_not_let_a_restarted_member_vote_either() 
 }
 
 #[tokio::test]
-async fn a_member_that_came_back_with_an_old_snapshot_has_forgotten_too() {
+async fn server_restored_from_old_snapshot_does_not_vote() {
     let mut group = RedlockGroup::behind_proxies(3);
     let [one, two] = two_managers(&group.url()).await;
     until_all_vote(&one, &group).await;
@@ -90,7 +90,7 @@ async fn until_all_vote(manager: &LockManager, group: &RedlockGroup) {
 }
 
 #[tokio::test]
-async fn one_that_forgot_and_one_that_was_never_there_are_no_majority() {
+async fn restarted_and_new_server_form_no_majority() {
     let mut group = RedlockGroup::start(3);
     group.members[2].kill();
     // A new member waits for the default ttl where not enough others can be asked.
@@ -110,7 +110,7 @@ async fn one_that_forgot_and_one_that_was_never_there_are_no_majority() {
 }
 
 #[tokio::test]
-async fn a_restarted_member_votes_again_when_the_longest_ttl_is_over_and_not_before() {
+async fn restarted_server_votes_only_after_longest_ttl() {
     let mut group = RedlockGroup::start(3);
     let manager = with_ttl(&group, TTL).await;
     let restarted = Instant::now();
@@ -123,7 +123,7 @@ async fn a_restarted_member_votes_again_when_the_longest_ttl_is_over_and_not_bef
 }
 
 #[tokio::test]
-async fn a_restarted_member_is_given_the_key_again_when_it_votes() {
+async fn restarted_server_gets_key_back_after_longest_ttl() {
     let mut group = RedlockGroup::start(3);
     let manager = with_ttl(&group, TTL).await;
     let guard = manager.lock("job").acquire().await.unwrap();
@@ -140,7 +140,7 @@ async fn a_restarted_member_is_given_the_key_again_when_it_votes() {
 }
 
 #[tokio::test]
-async fn fences_grow_over_the_restart_of_every_member() {
+async fn fences_increase_across_restart_of_every_server() {
     let mut group = RedlockGroup::start(3);
     let manager = with_ttl(&group, SHORT).await;
     let ahead = {

@@ -20,7 +20,7 @@ async fn with_min_replicas(replicas: usize, url: &str) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_lease_is_on_the_replicas_when_it_is_given_out() {
+async fn lease_is_on_replicas_when_granted() {
     let replication = Replication::start(2);
     let manager = with_min_replicas(2, &replication.master.url()).await;
     for number in 0..5 {
@@ -34,7 +34,7 @@ async fn a_lease_is_on_the_replicas_when_it_is_given_out() {
 }
 
 #[tokio::test]
-async fn a_lease_that_too_few_confirm_is_undone_and_unavailable() {
+async fn unconfirmed_acquire_is_undone_and_unavailable() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     assert_acquires(&manager, "job").await;
@@ -45,7 +45,7 @@ async fn a_lease_that_too_few_confirm_is_undone_and_unavailable() {
 }
 
 #[tokio::test]
-async fn a_master_without_replicas_gives_nothing() {
+async fn master_without_replicas_grants_no_lease() {
     let server = RedisServer::start();
     let builder = LockManager::builder().url(server.url()).min_replicas(1);
     let error = match within(CALL_LIMIT, "connect", builder.connect()).await {
@@ -58,7 +58,7 @@ async fn a_master_without_replicas_gives_nothing() {
 }
 
 #[tokio::test]
-async fn some_of_the_replicas_may_hang_as_long_as_enough_confirm() {
+async fn hung_replica_matters_only_if_too_few_confirm() {
     let replication = Replication::start(2);
     let one = with_min_replicas(1, &replication.master.url()).await;
     let two = with_min_replicas(2, &replication.master.url()).await;
@@ -71,7 +71,7 @@ async fn some_of_the_replicas_may_hang_as_long_as_enough_confirm() {
 }
 
 #[tokio::test]
-async fn a_lock_that_somebody_holds_is_a_conflict_though_the_replica_hangs() {
+async fn held_lock_is_conflict_although_replica_hangs() {
     let replication = Replication::start(1);
     let one = with_min_replicas(1, &replication.master.url()).await;
     let two = with_min_replicas(1, &replication.master.url()).await;
@@ -81,7 +81,7 @@ async fn a_lock_that_somebody_holds_is_a_conflict_though_the_replica_hangs() {
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_and_released_though_the_replica_hangs() {
+async fn lease_is_renewed_and_released_although_replica_hangs() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
@@ -92,7 +92,7 @@ async fn a_lease_is_renewed_and_released_though_the_replica_hangs() {
 }
 
 #[tokio::test]
-async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
+async fn wait_for_replica_does_not_delay_other_requests() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     let guard = hold_with_fast_renewal(&manager, "held").await;
@@ -109,7 +109,7 @@ async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
 }
 
 #[tokio::test]
-async fn concurrent_acquires_share_their_wait_for_replicas() {
+async fn concurrent_acquires_share_wait_commands() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     assert_acquires(&manager, "warm-up").await;
@@ -127,7 +127,7 @@ async fn concurrent_acquires_share_their_wait_for_replicas() {
 }
 
 #[tokio::test]
-async fn acquires_one_after_the_other_use_one_connection_to_wait_for_replicas() {
+async fn sequential_acquires_reuse_connection_for_wait() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     assert_acquires(&manager, "warm-up").await;
@@ -148,7 +148,7 @@ async fn acquires_one_after_the_other_use_one_connection_to_wait_for_replicas() 
 }
 
 #[tokio::test]
-async fn a_dropped_attempt_that_waits_for_its_replica_is_undone() {
+async fn cancelled_acquire_is_undone_while_waiting_for_replica() {
     let replication = Replication::start(1);
     let manager = with_min_replicas(1, &replication.master.url()).await;
     assert_acquires(&manager, "warm-up").await;
@@ -164,7 +164,7 @@ async fn a_dropped_attempt_that_waits_for_its_replica_is_undone() {
 }
 
 #[tokio::test]
-async fn a_confirmed_lease_outlives_a_failover() {
+async fn confirmed_lease_survives_failover() {
     let mut group = SentinelGroup::start();
     let manager = with_min_replicas(1, &group.url()).await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
@@ -177,7 +177,7 @@ async fn a_confirmed_lease_outlives_a_failover() {
 }
 
 #[tokio::test]
-async fn a_backend_without_replicas_refuses_the_option() {
+async fn min_replicas_is_invalid_in_memory_and_on_redlock() {
     let group = RedlockGroup::start(3);
     for url in ["memory://".to_owned(), group.url()] {
         let builder = LockManager::builder().url(&url).min_replicas(1);
@@ -190,7 +190,7 @@ async fn a_backend_without_replicas_refuses_the_option() {
 /// From Redis 8.0 and in Valkey, WAIT goes by the last write of its own connection: a repeated
 /// request has to write.
 #[tokio::test]
-async fn a_repeated_request_is_confirmed_by_a_replica_too() {
+async fn acquire_retried_after_lost_reply_still_needs_replica() {
     let replication = Replication::start(1);
     let proxy = Proxy::to(&replication.master);
     let manager = with_min_replicas(1, &proxy.url()).await;

@@ -51,7 +51,7 @@ fn with_password() -> RedisServer {
 }
 
 #[tokio::test]
-async fn a_password_is_nowhere_while_all_goes_well_and_while_it_does_not() {
+async fn password_never_appears_in_errors_debug_output_or_traces() {
     collector::install();
     let server = with_password();
     let proxy = Proxy::to(&server);
@@ -80,7 +80,7 @@ async fn a_password_is_nowhere_while_all_goes_well_and_while_it_does_not() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_not_repeated_on_any_topology() {
+async fn wrong_password_is_not_echoed_on_any_topology() {
     collector::install();
     let server = RedisServer::start_with(|config| {
         config.set("requirepass", "another");
@@ -128,7 +128,7 @@ async fn a_wrong_password_is_not_repeated_on_any_topology() {
 }
 
 #[tokio::test]
-async fn a_url_that_is_wrong_is_not_repeated() {
+async fn invalid_url_error_does_not_echo_password() {
     let wrong = [
         "redlock://u:SECRET@127.0.0.1:99999",
         "redlock://u:SECRET@127.0.0.1:1/x",
@@ -155,7 +155,7 @@ async fn a_url_that_is_wrong_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_private_key_is_in_no_text() {
+async fn private_key_never_appears_in_debug_output_or_traces() {
     collector::install();
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
@@ -176,7 +176,7 @@ async fn a_private_key_is_in_no_text() {
 }
 
 #[tokio::test]
-async fn keys_are_redacted_where_that_is_asked_for() {
+async fn redact_keys_hides_keys_in_traces() {
     collector::install();
     let server = RedisServer::start();
     let builder = LockManager::builder()
@@ -218,7 +218,7 @@ fn spans_of(owner: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn keys_are_written_where_nothing_else_is_asked_for() {
+async fn keys_appear_in_traces_by_default() {
     collector::install();
     let server = RedisServer::start();
     let manager = LockManager::builder()

@@ -17,7 +17,7 @@ async fn refused(url: &str) -> LockError {
 }
 
 #[tokio::test]
-async fn locks_are_on_the_master_that_the_sentinels_name() {
+async fn locks_are_stored_on_current_master() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = one.lock("job").acquire().await.unwrap();
@@ -30,7 +30,7 @@ async fn locks_are_on_the_master_that_the_sentinels_name() {
 }
 
 #[tokio::test]
-async fn a_database_and_a_password_are_the_master_s() {
+async fn url_database_and_password_apply_to_master() {
     let group = SentinelGroup::start_with(SentinelSetup {
         password: Some("correct-horse"),
         ..SentinelSetup::default()
@@ -43,7 +43,7 @@ async fn a_database_and_a_password_are_the_master_s() {
 }
 
 #[tokio::test]
-async fn sentinels_with_the_same_password_are_asked_with_it() {
+async fn url_password_is_also_used_for_sentinels() {
     let group = SentinelGroup::start_with(SentinelSetup {
         password: Some("correct-horse"),
         sentinel_password: Some("correct-horse"),
@@ -66,7 +66,7 @@ async fn a_wrong_password_is_named() {
 }
 
 #[tokio::test]
-async fn a_service_that_no_sentinel_knows_is_named() {
+async fn connect_errors_name_their_cause() {
     let group = SentinelGroup::start();
     let error = refused(&group.url_with("", "/mymistake")).await;
     let text = error.to_string();
@@ -102,7 +102,7 @@ async fn a_server_that_is_no_sentinel_is_an_error_that_says_so() {
 }
 
 #[tokio::test]
-async fn connect_works_while_most_sentinels_are_dead_or_hung() {
+async fn connect_succeeds_while_most_sentinels_are_dead_or_hung() {
     let mut group = SentinelGroup::start_with(SentinelSetup {
         sentinels: Some(3),
         ..SentinelSetup::default()
@@ -113,7 +113,7 @@ async fn connect_works_while_most_sentinels_are_dead_or_hung() {
 }
 
 #[tokio::test]
-async fn locks_go_on_while_all_sentinels_are_dead() {
+async fn locks_work_while_all_sentinels_are_dead() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -124,7 +124,7 @@ async fn locks_go_on_while_all_sentinels_are_dead() {
 }
 
 #[tokio::test]
-async fn a_server_that_says_it_is_a_replica_is_not_used_whatever_the_sentinel_says() {
+async fn replica_reported_as_master_is_rejected() {
     let group = SentinelGroup::start();
     let port = fake_sentinel(group.servers[1].port());
     let error = refused(&format!("redis+sentinel://127.0.0.1:{port}/mymaster")).await;

@@ -20,7 +20,7 @@ async fn until_replicated(group: &SentinelGroup, replica: usize) {
 }
 
 #[tokio::test]
-async fn a_replicated_lease_outlives_the_death_of_the_master() {
+async fn replicated_lease_survives_killed_master() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -48,7 +48,7 @@ async fn a_replicated_lease_outlives_a_master_that_hangs() {
 }
 
 #[tokio::test]
-async fn three_sentinels_and_two_replicas_are_followed_too() {
+async fn failover_is_followed_with_three_sentinels_and_two_replicas() {
     let mut group = SentinelGroup::start_with(SentinelSetup {
         replicas: Some(2),
         sentinels: Some(3),
@@ -65,7 +65,7 @@ async fn three_sentinels_and_two_replicas_are_followed_too() {
 }
 
 #[tokio::test]
-async fn a_lease_that_the_new_master_does_not_know_is_missing_and_stays_so() {
+async fn unreplicated_lease_is_lost_and_not_recreated() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     group.cut_off(1);
@@ -82,7 +82,7 @@ async fn a_lease_that_the_new_master_does_not_know_is_missing_and_stays_so() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_rarely_renewed_is_checked_after_a_failover_all_the_same() {
+async fn failover_triggers_check_of_rarely_renewed_lease() {
     let mut group = SentinelGroup::start();
     let one = manager(&group.url(), "one").await;
     group.cut_off(1);
@@ -94,7 +94,7 @@ async fn a_lease_that_is_rarely_renewed_is_checked_after_a_failover_all_the_same
 }
 
 #[tokio::test]
-async fn while_there_is_no_master_it_is_unavailable_and_then_works_again() {
+async fn calls_are_unavailable_until_new_master_is_elected() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "job").await;
@@ -110,7 +110,7 @@ async fn while_there_is_no_master_it_is_unavailable_and_then_works_again() {
 }
 
 #[tokio::test]
-async fn fences_grow_over_a_failover_to_a_replica_that_has_no_counter() {
+async fn fences_increase_across_failover_to_replica_without_counter() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     group.cut_off(1);
@@ -123,7 +123,7 @@ async fn fences_grow_over_a_failover_to_a_replica_that_has_no_counter() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_woken_by_a_release_on_the_new_master() {
+async fn release_on_new_master_wakes_waiter() {
     let mut group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -138,7 +138,7 @@ async fn a_waiter_is_woken_by_a_release_on_the_new_master() {
 }
 
 #[tokio::test]
-async fn a_release_that_fails_with_the_master_goes_on_on_the_new_one() {
+async fn failed_release_is_retried_on_new_master() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();

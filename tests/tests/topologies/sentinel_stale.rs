@@ -9,7 +9,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_stale_master_that_comes_back_is_not_written_to() {
+async fn restarted_stale_master_gets_no_writes() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "before").await;
@@ -26,7 +26,7 @@ async fn a_stale_master_that_comes_back_is_not_written_to() {
 }
 
 #[tokio::test]
-async fn a_stale_master_that_wakes_is_not_written_to_by_a_holder() {
+async fn lease_survives_hung_master_which_gets_no_later_writes() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -49,7 +49,7 @@ async fn a_stale_master_that_wakes_is_not_written_to_by_a_holder() {
 }
 
 #[tokio::test]
-async fn a_manager_that_slept_through_the_switch_notices_it() {
+async fn idle_manager_moves_to_new_master() {
     let group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "before").await;
@@ -75,7 +75,7 @@ async fn a_manager_that_slept_through_the_switch_notices_it() {
 }
 
 #[tokio::test]
-async fn a_demoted_master_is_left_when_it_says_readonly() {
+async fn manager_leaves_demoted_master_after_readonly_error() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;

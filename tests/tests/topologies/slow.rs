@@ -37,7 +37,7 @@ async fn works_with_slow_replies(fixture: &Fixture) {
 }
 
 #[tokio::test]
-async fn calls_and_renewals_work_if_every_reply_takes_over_a_second() {
+async fn calls_and_renewals_work_with_replies_slower_than_one_second() {
     let mut fixtures = Vec::new();
     for topology in ALL {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
@@ -56,7 +56,7 @@ async fn calls_and_renewals_work_if_every_reply_takes_over_a_second() {
 }
 
 #[tokio::test]
-async fn a_slow_read_of_a_cached_result_counts() {
+async fn cached_result_is_read_despite_slow_replies() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
         let call = |value| {
@@ -80,7 +80,7 @@ async fn a_slow_read_of_a_cached_result_counts() {
 }
 
 #[tokio::test]
-async fn connect_works_from_another_continent() {
+async fn connect_succeeds_at_250_ms_round_trip() {
     for topology in ALL {
         let (remote, name) = (Remote::start(topology, Duration::from_millis(250)), topology.name());
         let locks = LockManager::connect(&remote.url()).await.expect(name);
@@ -89,7 +89,7 @@ async fn connect_works_from_another_continent() {
 }
 
 #[tokio::test]
-async fn a_dead_connection_is_noticed_after_one_slow_reply() {
+async fn dead_connection_is_detected_after_slow_reply() {
     let call = async |topology: Topology| {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
         let (locks, proxy, name) = (fixture.manager(), &fixture.proxies()[0], fixture.name());
@@ -106,7 +106,7 @@ async fn a_dead_connection_is_noticed_after_one_slow_reply() {
 }
 
 #[tokio::test]
-async fn the_slow_statement_of_another_client_does_not_hide_a_dead_connection() {
+async fn slow_statement_of_other_client_hides_no_dead_connection() {
     let (database, other_database) = (TestDatabase::new(), TestDatabase::new());
     let proxy = Proxy::to_port(database.port());
     let locks = LockManager::connect(&database.url_at(proxy.port())).await.unwrap();
@@ -125,7 +125,7 @@ async fn the_slow_statement_of_another_client_does_not_hide_a_dead_connection() 
 }
 
 #[tokio::test]
-async fn a_call_for_keys_in_several_slots_keeps_its_time_limit_with_slow_replies() {
+async fn multi_slot_try_acquire_succeeds_with_slow_replies() {
     let fixture = Fixture::remote(Topology::Cluster, Duration::from_millis(1)).await;
     let lock = |prefix: &str| {
         fixture

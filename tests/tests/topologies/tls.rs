@@ -39,7 +39,7 @@ async fn a_client_with_the_right_certificate_locks() {
 }
 
 #[tokio::test]
-async fn a_server_that_asks_for_no_certificate_needs_only_its_authority() {
+async fn server_without_client_auth_needs_only_its_authority() {
     let authority = Authority::new();
     let server = authority.server_with(|config| {
         config.set("tls-auth-clients", "no");
@@ -51,7 +51,7 @@ async fn a_server_that_asks_for_no_certificate_needs_only_its_authority() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_gets_an_error_that_says_so() {
+async fn missing_untrusted_or_mismatched_certificate_is_rejected() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
     refused(&tls_url(&server), Tls::new().ca(authority.pem())).await;
@@ -96,7 +96,7 @@ async fn a_server_under_another_name_than_its_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_text_that_is_no_certificate_or_key_is_an_invalid_option() {
+async fn malformed_certificate_or_key_is_invalid_option() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
     let identity = authority.identity(&["client"]);
@@ -114,7 +114,7 @@ async fn a_text_that_is_no_certificate_or_key_is_an_invalid_option() {
 }
 
 #[tokio::test]
-async fn user_and_password_go_over_tls_too() {
+async fn user_and_password_work_with_client_certificate() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
     server.user("shop", "correct-horse", &["~*", "&*", "+@all"]);
@@ -125,7 +125,7 @@ async fn user_and_password_go_over_tls_too() {
 }
 
 #[tokio::test]
-async fn each_member_of_a_redlock_group_may_have_tls() {
+async fn redlock_servers_accept_tls() {
     let authority = Authority::new();
     let servers: Vec<_> = (0..3).map(|_| authority.server_for_known_clients()).collect();
     let builder = LockManager::builder().redlock(servers.iter().map(tls_url));
@@ -135,7 +135,7 @@ async fn each_member_of_a_redlock_group_may_have_tls() {
 }
 
 #[tokio::test]
-async fn a_waiter_is_woken_over_tls_too() {
+async fn release_wakes_waiter_with_client_certificate() {
     let authority = Authority::new();
     let server = authority.server_for_known_clients();
     let one = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
