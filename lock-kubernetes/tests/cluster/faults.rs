@@ -17,6 +17,40 @@ fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
 }
 
+/// Races `slow` against `fast`: the store that `slow` gets holds its first write back until `fast`
+/// has ended. `edit` may change the Lease in the response to that write.
+async fn with_delayed_write<S, F>(
+    namespace: &Namespace,
+    edit: fn(&mut serde_json::Value),
+    slow: impl AsyncFnOnce(LeaseStore) -> S,
+    fast: impl Future<Output = F>,
+) -> (S, F) {
+    let signals = Arc::new((AtomicBool::new(true), Notify::new(), Notify::new()));
+    let (_, arrived, proceed) = &*Arc::clone(&signals);
+    let delay = move |real: kube::Client, request: Request| {
+        let signals = Arc::clone(&signals);
+        async move {
+            let (is_first, arrived, proceed) = &*signals;
+            if request.method() == "GET" || !is_first.swap(false, Ordering::SeqCst) {
+                return real.send(request).await;
+            }
+            arrived.notify_one();
+            proceed.notified().await;
+            let (head, body) = real.send(request).await?.into_parts();
+            let mut lease = serde_json::from_slice(&body.collect_bytes().await?).unwrap();
+            edit(&mut lease);
+            Ok(http::Response::from_parts(head, lease.to_string().into_bytes().into()))
+        }
+    };
+    let client = through(&namespace.server.admin_config(""), delay).await;
+    tokio::join!(slow(LeaseStore::new(client, &namespace.name)), async {
+        arrived.notified().await;
+        let output = fast.await;
+        proceed.notify_one();
+        output
+    })
+}
+
 /// A server that is starting denies requests only for a moment, which a test can miss. So here the
 /// permission is removed. A permanent error would end every waiting call.
 #[tokio::test(flavor = "multi_thread")]
@@ -48,76 +82,37 @@ async fn denial_is_temporary_after_earlier_success_or_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_renewal_does_not_shorten_later_one() {
     let namespace = Namespace::new();
-    let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (signals, is_first) = (
-        (Arc::clone(&arrived), Arc::clone(&proceed)),
-        Arc::new(AtomicBool::new(true)),
-    );
-    let delay = move |real: kube::Client, request: Request| {
-        let ((arrived, proceed), is_first) = (signals.clone(), Arc::clone(&is_first));
-        async move {
-            if request.method() != http::Method::GET && is_first.swap(false, Ordering::SeqCst) {
-                arrived.notify_one();
-                proceed.notified().await;
-            }
-            real.send(request).await
-        }
-    };
-    let delayed = through(&namespace.server.admin_config(&namespace.name), delay).await;
-    let (delayed, direct) = (LeaseStore::new(delayed, &namespace.name), namespace.store().await);
+    let direct = namespace.store().await;
     direct.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
+    let renew = async |store: LeaseStore| store.renew("a", "token", LONG_TTL).await;
     let overtake = async {
-        arrived.notified().await;
         tokio::time::sleep(secs(4)).await;
         let sent = Instant::now();
         assert_eq!(direct.renew("a", "token", LONG_TTL).await.unwrap(), Ownership::Held);
-        proceed.notify_one();
         sent
     };
-    let (late, sent) = tokio::join!(delayed.renew("a", "token", LONG_TTL), overtake);
+    let (late, sent) = with_delayed_write(&namespace, |_| {}, renew, overtake).await;
     assert_eq!(late.unwrap(), Ownership::Held);
     // The API server's clock has whole seconds.
     let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + secs(1);
     assert!(remaining + sent.elapsed() >= LONG_TTL, "{remaining:?}");
 }
 
-/// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
-/// before the request, so the response gets an earlier timestamp instead.
+/// An admission webhook delays a creation after its `creationTimestamp` is set. This test can only
+/// delay the request, so it backdates the timestamp in the response.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_creation_gets_higher_fence_than_intervening_lease() {
     let namespace = Namespace::new();
-    let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (signals, is_first) = (
-        (Arc::clone(&arrived), Arc::clone(&proceed)),
-        Arc::new(AtomicBool::new(true)),
-    );
-    let delay = move |real: kube::Client, request: Request| {
-        let ((arrived, proceed), is_first) = (signals.clone(), Arc::clone(&is_first));
-        async move {
-            if request.method() != "PUT" || !is_first.swap(false, Ordering::Relaxed) {
-                return real.send(request).await;
-            }
-            arrived.notify_one();
-            proceed.notified().await;
-            let (head, body) = real.send(request).await?.into_parts();
-            let mut lease: serde_json::Value = serde_json::from_slice(&body.collect_bytes().await?).unwrap();
-            lease["metadata"]["creationTimestamp"] = "2020-01-01T00:00:00Z".into();
-            Ok(http::Response::from_parts(head, lease.to_string().into_bytes().into()))
-        }
-    };
-    let slow = LeaseStore::new(
-        through(&namespace.server.admin_config(""), delay).await,
-        &namespace.name,
-    );
+    let backdate =
+        |lease: &mut serde_json::Value| lease["metadata"]["creationTimestamp"] = "2020-01-01T00:00:00Z".into();
+    let acquire = async |store: LeaseStore| store.try_acquire("a", "slow", LONG_TTL).await.unwrap();
     let overtake = async {
-        arrived.notified().await;
         tokio::time::sleep(secs(1)).await;
         let fence = namespace.store().await.try_acquire("a", "fast", LONG_TTL).await;
         namespace.kubectl(&["delete", "lease", "a"]);
-        proceed.notify_one();
-        fence
+        fence.unwrap()
     };
-    let (later, earlier) = tokio::try_join!(slow.try_acquire("a", "slow", LONG_TTL), overtake).unwrap();
+    let (later, earlier) = with_delayed_write(&namespace, backdate, acquire, overtake).await;
     assert!(later.unwrap() > earlier.unwrap());
 }
 
