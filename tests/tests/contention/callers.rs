@@ -8,7 +8,9 @@ use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn, within};
 
-use crate::support::{CriticalSection, LONG, hold, manager, request, soon, start_waiter, until_processes_wait};
+use crate::support::{
+    CriticalSection, LONG, each_hand_off_setting, hold, manager, request, soon, start_waiter, until_processes_wait,
+};
 
 #[distributed_lock(key = "job", ttl = "10m", manager = locks)]
 async fn fails(locks: &LockManager, section: &CriticalSection) -> Result<(), LockError> {
@@ -51,29 +53,22 @@ async fn body(section: &CriticalSection) {
 
 #[tokio::test]
 async fn non_waiting_calls_return_at_once_despite_many_waiters() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            let guard = hold(fixture.another_manager()).await;
-            let waiters: Vec<_> = (0..200).map(|_| start_waiter(request(&locks))).collect();
-            until_processes_wait(&fixture, 1).await;
-            let section = CriticalSection::default();
-            for locks in [&locks, fixture.manager()] {
-                let error = soon("an answer", fails(locks, &section)).await.unwrap_err();
-                assert!(error.is_conflict(), "{error:?}");
-                assert_eq!(soon("an answer", skips(locks, &section)).await.unwrap(), None);
-                assert!(
-                    soon("an answer", locks.lock("job").try_acquire())
-                        .await
-                        .unwrap()
-                        .is_none()
-                );
-                let now = locks.lock("job").wait(Duration::ZERO).acquire();
-                assert!(soon("an answer", now).await.unwrap_err().is_conflict());
-            }
-            assert!(section.entries().is_empty());
-            drop((guard, waiters));
+    each_hand_off_setting(async |fixture, locks| {
+        let guard = hold(fixture.another_manager()).await;
+        let waiters: Vec<_> = (0..200).map(|_| start_waiter(request(&locks))).collect();
+        until_processes_wait(fixture, 1).await;
+        let section = CriticalSection::default();
+        for locks in [&locks, fixture.manager()] {
+            let error = soon("an answer", fails(locks, &section)).await.unwrap_err();
+            assert!(error.is_conflict(), "{error:?}");
+            assert_eq!(soon("an answer", skips(locks, &section)).await.unwrap(), None);
+            let guard = soon("the refusal", locks.lock("job").try_acquire()).await;
+            assert!(guard.unwrap().is_none());
+            let now = locks.lock("job").wait(Duration::ZERO).acquire();
+            assert!(soon("an answer", now).await.unwrap_err().is_conflict());
         }
+        assert!(section.entries().is_empty());
+        drop((guard, waiters));
     })
     .await;
 }
@@ -121,53 +116,47 @@ async fn mixed_policies_run_one_body_at_a_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_and_waiters_both_progress_without_overlap() {
     const CALLS: u32 = 15;
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            let section = CriticalSection::default();
-            let state = JobState {
-                locks: locks.clone(),
-                section: section.clone(),
-                ran: Arc::default(),
-            };
-            let end = Arc::new(AtomicBool::new(false));
-            let mut tasks = tokio::task::JoinSet::new();
-            for number in 0..16 {
-                let locks = [&locks, fixture.another_manager()][number % 2].clone();
-                let (section, end) = (section.clone(), end.clone());
-                tasks.spawn(async move {
-                    while !end.load(Ordering::SeqCst) {
-                        waits(&locks, &section).await.unwrap();
-                        tokio::time::sleep(Duration::from_millis(2)).await;
-                    }
-                });
-            }
-            let stop = Arc::new(tokio::sync::Notify::new());
-            let worker = {
-                let (stop, worker) = (stop.clone(), locks.worker().state(state.clone()));
-                spawn(async move { worker.run_until(async move { stop.notified().await }).await })
-            };
-            let mut was_stored = 0;
-            for number in 0..CALLS {
-                let outcome = soon("a call is stored or done", enqueues(&state, number))
-                    .await
-                    .unwrap();
-                was_stored += usize::from(matches!(outcome, Outcome::Queued(_)));
-            }
-            eventually("all calls were run", TIMEOUT, async || {
-                state.ran.load(Ordering::SeqCst) >= CALLS as usize
-            })
-            .await;
-            println!("on {}: {was_stored} of {CALLS} calls were stored", fixture.name());
-            end.store(true, Ordering::SeqCst);
-            while let Some(task) = within(TIMEOUT, "a task ends", tasks.join_next()).await {
-                task.unwrap();
-            }
-            stop.notify_one();
-            within(TIMEOUT, "the worker ends", worker).await.unwrap().unwrap();
-            let free = soon("the lock is free", locks.lock("job").ttl(LONG).acquire()).await;
-            free.unwrap().release().await.unwrap();
+    each_hand_off_setting(async |fixture, locks| {
+        let section = CriticalSection::default();
+        let state = JobState {
+            locks: locks.clone(),
+            section: section.clone(),
+            ran: Arc::default(),
+        };
+        let end = Arc::new(AtomicBool::new(false));
+        let mut tasks = tokio::task::JoinSet::new();
+        for number in 0..16 {
+            let locks = [&locks, fixture.another_manager()][number % 2].clone();
+            let (section, end) = (section.clone(), end.clone());
+            tasks.spawn(async move {
+                while !end.load(Ordering::SeqCst) {
+                    waits(&locks, &section).await.unwrap();
+                    tokio::time::sleep(Duration::from_millis(2)).await;
+                }
+            });
         }
+        let stop = Arc::new(tokio::sync::Notify::new());
+        let worker = {
+            let (stop, worker) = (stop.clone(), locks.worker().state(state.clone()));
+            spawn(async move { worker.run_until(async move { stop.notified().await }).await })
+        };
+        for number in 0..CALLS {
+            let _outcome = soon("a call is stored or done", enqueues(&state, number))
+                .await
+                .unwrap();
+        }
+        eventually("all calls were run", TIMEOUT, async || {
+            state.ran.load(Ordering::SeqCst) >= CALLS as usize
+        })
+        .await;
+        end.store(true, Ordering::SeqCst);
+        while let Some(task) = within(TIMEOUT, "a task ends", tasks.join_next()).await {
+            task.unwrap();
+        }
+        stop.notify_one();
+        within(TIMEOUT, "the worker ends", worker).await.unwrap().unwrap();
+        let free = soon("the lock is free", locks.lock("job").ttl(LONG).acquire()).await;
+        free.unwrap().release().await.unwrap();
     })
     .await;
 }

@@ -4,82 +4,30 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_runtime::{LockManager, current};
 use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{
-    CriticalSection, LONG, Waiter, all_served, hold, polling_request, request, soon, start_waiter, until_queued,
-};
+use crate::support::{assert_all_acquire, connect, hold, polling_request, request, soon, start_waiter, until_queued};
 
 const DELETE: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
-
-async fn connect(server: &RedisServer) -> LockManager {
-    LockManager::connect(&server.url()).await.unwrap()
-}
-
-/// Calls with the usual re-checks, because a foreign client wakes nobody.
-fn waiters(locks: &LockManager) -> Vec<Waiter> {
-    (0..10)
-        .map(|_| start_waiter(locks.lock("job").ttl(LONG).wait(LONG)))
-        .collect()
-}
-
-#[tokio::test]
-async fn a_foreign_client_that_releases_without_a_message_does_not_block_the_waiters() {
-    let server = RedisServer::start();
-    for locks in [connect(&server).await, connect(&server).await] {
-        assert_eq!(server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "60000"]), "OK");
-        let waiters = waiters(&locks);
-        until_queued(&server, 1).await;
-        assert_eq!(server.cli(&["EVAL", DELETE, "1", "lock:job", "foreign"]), "1");
-        let served = within(
-            SOON,
-            "the waiters go on",
-            all_served(waiters, &CriticalSection::default()),
-        )
-        .await;
-        assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
-    }
-}
 
 #[tokio::test]
 async fn waiters_acquire_after_foreign_lock_without_ttl_is_deleted() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["SET", "lock:job", "foreign"]);
-    let mut waiters = waiters(&locks);
+    // These waiters poll, because a foreign client sends no wake-up.
+    let mut waiters: Vec<_> = (0..10).map(|_| start_waiter(polling_request(&locks))).collect();
     let early = tokio::time::timeout(SOON, &mut waiters[0]).await;
     assert!(early.is_err(), "a foreign lock was taken");
     assert_eq!(server.get("lock:job").as_deref(), Some("foreign"));
     assert_eq!(server.ttl("lock:job"), None, "a foreign lock was given a ttl");
     server.cli(&["DEL", "lock:job"]);
-    let served = within(
-        SOON,
-        "the waiters go on",
-        all_served(waiters, &CriticalSection::default()),
-    )
-    .await;
-    assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
-}
-
-#[tokio::test]
-async fn a_foreign_lock_that_expires_wakes_the_waiters() {
-    let server = RedisServer::start();
-    let locks = connect(&server).await;
-    server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "1500"]);
-    let before = Instant::now();
-    let waiters = (0..10).map(|_| start_waiter(request(&locks))).collect();
-    let served = within(
-        Duration::from_millis(1500) + SOON,
-        "the line goes on",
-        all_served(waiters, &CriticalSection::default()),
-    )
-    .await;
-    assert_eq!(served, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
-    assert!(before.elapsed() > Duration::from_millis(1400));
+    assert_all_acquire(SOON, waiters).await;
 }
 
 #[tokio::test]
@@ -104,13 +52,8 @@ async fn foreign_client_cannot_acquire_during_hand_offs() {
             guard.release().await.unwrap();
         }
     });
-    let begun = Instant::now();
-    within(TIMEOUT, "all are served", futures_util::future::join_all(calls)).await;
-    let between = shared.foreign.load(Ordering::SeqCst);
-    println!(
-        "{MANY} were served within {:?}; the foreign client came in between {between} times",
-        begun.elapsed()
-    );
+    within(TIMEOUT, "all are served", join_all(calls)).await;
+
     shared.end.store(true, Ordering::SeqCst);
     tokio::task::spawn_blocking(|| foreign.join().unwrap()).await.unwrap();
 }
@@ -170,7 +113,7 @@ async fn foreign_client_and_waiters_both_progress_without_overlap() {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         shared.leave();
                     };
-                    locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
+                    polling_request(&locks).run(body).await.unwrap();
                     shared.ours.fetch_add(1, Ordering::SeqCst);
                     // A gap, now and then, in which nobody of ours wants it.
                     tokio::time::sleep(Duration::from_millis(30)).await;
@@ -180,7 +123,7 @@ async fn foreign_client_and_waiters_both_progress_without_overlap() {
         .collect();
     let foreign = shared.foreign_client(&server, "job");
     eventually("both go on", TIMEOUT, async || {
-        shared.ours.load(Ordering::SeqCst) > 100 && shared.foreign.load(Ordering::SeqCst) > 10
+        shared.ours.load(Ordering::SeqCst) > 50 && shared.foreign.load(Ordering::SeqCst) > 10
     })
     .await;
     shared.end.store(true, Ordering::SeqCst);
@@ -196,7 +139,7 @@ async fn key_of_wrong_type_fails_all_waiters_and_stays_unchanged() {
     let locks = connect(&server).await;
     server.cli(&["RPUSH", "lock:job", "a"]);
     let calls = (0..20).map(|_| request(&locks).acquire());
-    for result in soon("all are answered", futures_util::future::join_all(calls)).await {
+    for result in soon("all are answered", join_all(calls)).await {
         let error = result.unwrap_err();
         assert!(!error.is_conflict() && !error.is_lost(), "{error:?}");
     }

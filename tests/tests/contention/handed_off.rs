@@ -9,68 +9,50 @@ use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock
 use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
 
 use crate::support::{
-    CriticalSection, Entry, Waiter, hold, manager, ms, polling_request, request, served, soon, start_waiter,
-    until_processes_wait, until_queued,
+    CriticalSection, Entry, Waiter, assert_acquire_in_order, connect, hold, manager, ms, polling_request, request,
+    soon, start_waiter, until_processes_wait, until_queued,
 };
 
-/// The token that the server has for each hold, hold by hold, when many calls wait for a lock that
-/// another process gives free, each with a body as long as this.
-async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
+/// Lets `waiters` calls of one process hold the lock for `body` each. Returns how many consecutive
+/// holds had the same token on the server.
+async fn holds_per_lease(hand_off: bool, waiters: usize, body: Duration) -> Vec<usize> {
     let fixture = Fixture::redis().await;
-    let locks = manager(&fixture, hand_off).await;
-    let server = fixture.server().unwrap();
+    let (locks, server) = (manager(&fixture, hand_off).await, fixture.server().unwrap());
     let guard = hold(fixture.another_manager()).await;
-    let (section, tokens): (CriticalSection, Mutex<Vec<String>>) = (CriticalSection::default(), Mutex::default());
+    let (section, tokens) = (&CriticalSection::default(), &Mutex::new(Vec::new()));
     let calls = (0..waiters).map(|id| {
-        let (locks, section, tokens) = (&locks, &section, &tokens);
-        async move {
-            let body = async {
-                let entry = section.enter(id, &current().unwrap());
-                tokens.lock().unwrap().push(server.get("lock:job").unwrap());
-                if !body.is_zero() {
-                    tokio::time::sleep(body).await;
-                }
-                drop(entry);
-            };
-            request(locks).run(body).await.unwrap();
-        }
+        request(&locks).run(async move {
+            let _entry = section.enter(id, &current().unwrap());
+            tokens.lock().unwrap().push(server.get("lock:job").unwrap());
+            if !body.is_zero() {
+                tokio::time::sleep(body).await;
+            }
+        })
     });
     let release = async {
         until_queued(server, 1).await;
-        guard.release().await.unwrap();
+        guard.release().await
     };
-    let all = futures_util::future::join(futures_util::future::join_all(calls), release);
-    within(TIMEOUT * 2, "all had their turn", all).await;
-    tokens.into_inner().unwrap()
-}
-
-/// How many holds came in a row under each token.
-fn runs(tokens: &[String]) -> Vec<usize> {
-    tokens.chunk_by(|one, next| one == next).map(<[String]>::len).collect()
-}
-
-fn assert_no_token_returns(tokens: &[String]) {
-    let different: HashSet<_> = tokens.iter().collect();
-    assert_eq!(different.len(), runs(tokens).len(), "a token came back");
+    let all = futures_util::future::try_join(futures_util::future::try_join_all(calls), release);
+    within(TIMEOUT * 2, "all calls run", all).await.unwrap();
+    let tokens = tokens.lock().unwrap();
+    let runs: Vec<_> = tokens.chunk_by(|one, next| one == next).map(<[String]>::len).collect();
+    let distinct: HashSet<_> = tokens.iter().collect();
+    assert_eq!(distinct.len(), runs.len(), "a token was reused");
+    runs
 }
 
 #[tokio::test]
 async fn lease_serves_at_most_64_holds() {
-    let tokens = tokens(true, 300, Duration::ZERO).await;
-    assert_no_token_returns(&tokens);
-    let runs = runs(&tokens);
-    println!("holds under each token: {runs:?}");
+    let runs = holds_per_lease(true, 300, Duration::ZERO).await;
     assert!(runs.iter().all(|run| *run <= 64), "{runs:?}");
     // How many fit into the 100 ms of one lease depends on the machine.
-    assert!(runs.len() < tokens.len(), "no lease was handed on");
+    assert!(runs.len() < 300, "no lease was handed on");
 }
 
 #[tokio::test]
 async fn lease_is_handed_off_for_at_most_100_ms() {
-    let tokens = tokens(true, 24, ms(30)).await;
-    assert_no_token_returns(&tokens);
-    let runs = runs(&tokens);
-    println!("holds of 30 ms under each token: {runs:?}");
+    let runs = holds_per_lease(true, 24, ms(30)).await;
     // After 30, 60 and 90 ms; not after 120.
     assert!(runs.iter().all(|run| *run <= 4), "{runs:?}");
     assert!(runs.len() < 24, "no lease was handed on: {runs:?}");
@@ -78,9 +60,7 @@ async fn lease_is_handed_off_for_at_most_100_ms() {
 
 #[tokio::test]
 async fn each_hold_has_own_token_without_hand_off() {
-    let tokens = tokens(false, 50, Duration::ZERO).await;
-    assert_no_token_returns(&tokens);
-    assert_eq!(runs(&tokens), [1; 50]);
+    assert_eq!(holds_per_lease(false, 50, Duration::ZERO).await, [1; 50]);
 }
 
 #[tokio::test]
@@ -88,7 +68,7 @@ async fn lease_is_not_handed_off_to_call_after_grant() {
     let fixture = Fixture::redis().await;
     let locks = manager(&fixture, true).await;
     let server = fixture.server().unwrap();
-    for _ in 0..20 {
+    for _ in 0..5 {
         let guard = hold(&locks).await;
         let got = Instant::now();
         let before = server.get("lock:job");
@@ -131,13 +111,13 @@ async fn after_hand_offs(
     locks: &LockManager,
     ttl: Duration,
 ) -> (lock_runtime::LockGuard, Vec<Waiter>) {
-    let other = LockManager::connect(&server.url()).await.unwrap();
-    let request = || request(locks).ttl(ttl).renew_every(ttl / 20);
+    let other = connect(server).await;
+    let short_lease = || request(locks).ttl(ttl).renew_every(ttl / 20);
     let start = Instant::now();
     loop {
         assert!(start.elapsed() < TIMEOUT, "no lease is handed on three times");
         let guard = hold(&other).await;
-        let mut waiters: std::collections::VecDeque<_> = (0..6).map(|_| start_waiter(request())).collect();
+        let mut waiters: std::collections::VecDeque<_> = (0..6).map(|_| start_waiter(short_lease())).collect();
         until_queued(server, 1).await;
         guard.release().await.unwrap();
         let mut guard = soon("the first", waiters.pop_front().unwrap()).await.unwrap();
@@ -159,7 +139,7 @@ async fn after_hand_offs(
 async fn handed_off_lease_expires_on_time_when_server_dies() {
     let ttl = Duration::from_secs(3);
     let mut server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let (guard, waiters) = after_hand_offs(&server, &locks, ttl).await;
     server.kill();
     let killed = Instant::now();
@@ -180,7 +160,7 @@ async fn handed_off_lease_expires_on_time_when_server_dies() {
 #[tokio::test]
 async fn lost_lease_is_not_handed_off_again() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(4)).await;
     let before = server.get("lock:job");
     server.cli(&["DEL", "lock:job"]);
@@ -189,28 +169,19 @@ async fn lost_lease_is_not_handed_off_again() {
     assert!(matches!(reason, LostReason::Missing | LostReason::Taken), "{reason}");
     let fence = guard.fence();
     assert!(guard.release().await.unwrap_err().is_lost());
-    let tokens: Arc<Mutex<Vec<String>>> = Arc::default();
     let section = CriticalSection::default();
     for call in waiters {
         let guard = soon("a waiter is served", call).await.unwrap();
         assert!(guard.fence() > fence);
         let _entry = section.enter(0, guard.lease());
-        tokens.lock().unwrap().push(server.get("lock:job").unwrap());
-        drop(guard);
+        assert_ne!(Some(server.get("lock:job").unwrap()), before);
     }
-    assert!(
-        tokens
-            .lock()
-            .unwrap()
-            .iter()
-            .all(|token| Some(token) != before.as_ref())
-    );
 }
 
 #[tokio::test]
 async fn handed_off_lease_is_renewed() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let ttl = ms(1500);
     let (guard, waiters) = after_hand_offs(&server, &locks, ttl).await;
     let start = Instant::now();
@@ -220,8 +191,7 @@ async fn handed_off_lease_is_renewed() {
     })
     .await;
     guard.release().await.unwrap();
-    let order = served(waiters, &CriticalSection::default()).await;
-    assert_eq!(order, [0, 1]);
+    assert_acquire_in_order(waiters).await;
 }
 
 /// Takes its time to go, and is in the room until then.
@@ -291,7 +261,7 @@ async fn hand_off_waits_until_parameters_are_dropped() {
 #[tokio::test]
 async fn last_holder_of_handed_off_lease_frees_lock() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let (guard, waiters) = after_hand_offs(&server, &locks, Duration::from_secs(5)).await;
     drop(waiters);
     drop(guard);

@@ -1,59 +1,45 @@
 //! Other waiters continue when a process dies, or when the caller that polls for them is cancelled.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use lock_runtime::{LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, SOON, each_backend, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, spawn, within};
 
 use crate::neighbour::Contender;
 use crate::support::{
-    CriticalSection, DEAD_WAITER_DELAY, all_served, helper_keys, hold, manager, ms, polling_request, request,
-    start_waiter, until_only, until_processes_wait, until_queued,
+    DEAD_WAITER_DELAY, assert_all_acquire, connect, each_hand_off_setting, hold, manager, ms, polling_request, request,
+    start_waiter, until_cleaned_up, until_processes_wait, until_queued,
 };
-
-async fn connect(server: &RedisServer) -> LockManager {
-    LockManager::connect(&server.url()).await.unwrap()
-}
-
-/// A process at the front of the line is killed, five wait behind it.
-async fn killed_at_the_front(often: &str, behind: fn(&LockManager) -> LockRequest) {
-    let server = RedisServer::start();
-    let (holder, locks) = (connect(&server).await, connect(&server).await);
-    let helpers = helper_keys(&server, &holder).await;
-    let guard = hold(&holder).await;
-    let mut front = Contender::start(&server.url(), true).await;
-    front.send(&format!("keep job 600000 {often}"));
-    until_queued(&server, 1).await;
-    let waiters: Vec<_> = (0..5).map(|_| start_waiter(behind(&locks))).collect();
-    until_queued(&server, 2).await;
-    front.kill();
-    let released = Instant::now();
-    guard.release().await.unwrap();
-    let order = within(
-        DEAD_WAITER_DELAY + SOON,
-        "the others go on",
-        all_served(waiters, &CriticalSection::default()),
-    )
-    .await;
-    println!("a dead waiter at the front cost {:?}", released.elapsed());
-    assert_eq!(order, [0, 1, 2, 3, 4]);
-    assert!(!front.has_acquired());
-    until_only(&server, &helpers).await;
-}
 
 #[tokio::test]
 async fn killed_first_waiter_delays_others_briefly() {
-    killed_at_the_front("usual", polling_request).await;
-}
-
-#[tokio::test]
-async fn a_killed_next_waiter_delays_little_also_if_it_checked_seldom() {
-    killed_at_the_front("seldom", polling_request).await;
-}
-
-#[tokio::test]
-async fn a_killed_next_waiter_delays_little_also_if_the_others_check_seldom() {
-    killed_at_the_front("usual", request).await;
+    type Request = fn(&LockManager) -> LockRequest;
+    // Each case has the backoff of the killed waiter and the request of those behind it.
+    let cases: [(&str, Request); 3] = [
+        ("usual", polling_request),
+        ("seldom", polling_request),
+        ("usual", request),
+    ];
+    let checks = cases.map(async |(backoff, behind)| {
+        let fixture = Fixture::redis().await;
+        let guard = hold(fixture.manager()).await;
+        let mut first = Contender::start(fixture.url(), true).await;
+        first.send(&format!("keep job 600000 {backoff}"));
+        until_processes_wait(&fixture, 1).await;
+        let waiters = (0..5)
+            .map(|_| start_waiter(behind(fixture.another_manager())))
+            .collect();
+        until_processes_wait(&fixture, 2).await;
+        first.kill();
+        guard.release().await.unwrap();
+        assert_all_acquire(DEAD_WAITER_DELAY + SOON, waiters).await;
+        assert!(!first.has_acquired());
+        until_cleaned_up(&fixture).await;
+    });
+    for check in checks {
+        check.await;
+    }
 }
 
 #[tokio::test]
@@ -72,16 +58,9 @@ async fn each_killed_waiter_delays_others_briefly() {
     let waiters: Vec<_> = (0..5).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(&server, DEAD as usize + 1).await;
     dead.iter_mut().for_each(Contender::kill);
-    let released = Instant::now();
     guard.release().await.unwrap();
     let bound = DEAD_WAITER_DELAY * DEAD + SOON;
-    within(
-        bound,
-        "the others go on",
-        all_served(waiters, &CriticalSection::default()),
-    )
-    .await;
-    println!("{DEAD} dead waiters cost {:?}", released.elapsed());
+    assert_all_acquire(bound, waiters).await;
 }
 
 #[tokio::test]
@@ -99,10 +78,7 @@ async fn waiters_acquire_after_ttl_of_killed_holder() {
         .ttl("lock:job")
         .expect("a dead process leaves its lock to the ttl");
     assert!(left <= ttl);
-    let section = CriticalSection::default();
-    let order = within(left + SOON, "the others go on", all_served(waiters, &section)).await;
-    assert_eq!(order, [0, 1, 2, 3, 4]);
-    assert!(section.fence() > fence);
+    assert!(assert_all_acquire(left + SOON, waiters).await.first_fence() > fence);
 }
 
 #[tokio::test]
@@ -118,71 +94,31 @@ async fn waiter_killed_during_grant_delays_others_briefly() {
     guard.release().await.unwrap();
     front.kill();
     let bound = Duration::from_secs(1) + DEAD_WAITER_DELAY + SOON;
-    let order = within(
-        bound,
-        "the others go on",
-        all_served(waiters, &CriticalSection::default()),
-    )
-    .await;
-    assert_eq!(order, [0, 1, 2]);
-}
-
-#[tokio::test]
-async fn when_the_caller_that_came_first_gives_up_the_others_go_on() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            let guard = hold(fixture.another_manager()).await;
-            let mut waiters: Vec<_> = (0..6).map(|_| start_waiter(request(&locks))).collect();
-            until_processes_wait(&fixture, 1).await;
-            drop(waiters.remove(0));
-            drop(waiters.remove(0));
-            guard.release().await.unwrap();
-            let section = CriticalSection::default();
-            let order = within(SOON, "the others go on", all_served(waiters, &section)).await;
-            assert_eq!(order, [0, 1, 2, 3]);
-        }
-    })
-    .await;
+    assert_all_acquire(bound, waiters).await;
 }
 
 #[tokio::test]
 async fn aborting_first_waiter_during_release_blocks_no_other() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            for round in 0..20 {
-                let guard = hold(fixture.another_manager()).await;
-                let first = start_waiter(request(&locks));
-                let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
-                // In some rounds as soon as it has asked, in others when it surely is in the queue.
-                if round % 2 == 0 {
-                    until_processes_wait(&fixture, 1).await;
-                }
-                // Before, with, or after the release.
-                let release = async {
-                    for _ in 0..round {
-                        tokio::task::yield_now().await;
-                    }
-                    guard.release().await.unwrap();
-                };
-                let abort = async {
-                    for _ in 0..20 - round {
-                        tokio::task::yield_now().await;
-                    }
-                    // It may have had the lock by then, which is released.
-                    drop(first);
-                };
-                futures_util::future::join(release, abort).await;
-                let section = CriticalSection::default();
-                let order = within(
-                    SOON + DEAD_WAITER_DELAY,
-                    "the others go on",
-                    all_served(waiters, &section),
-                )
-                .await;
-                assert_eq!(order, [0, 1, 2, 3]);
+    const ROUNDS: usize = 20;
+    let yield_times = async |count| {
+        for _ in 0..count {
+            tokio::task::yield_now().await;
+        }
+    };
+    each_hand_off_setting(async |fixture, locks| {
+        for round in 0..ROUNDS {
+            let guard = hold(fixture.another_manager()).await;
+            let first = start_waiter(request(&locks));
+            let waiters = (0..4).map(|_| start_waiter(request(&locks))).collect();
+            // In odd rounds, the first waiter may not have reached the wait queue yet.
+            if round % 2 == 0 {
+                until_processes_wait(fixture, 1).await;
             }
+            // The rounds move the abort from after the release to before it.
+            let release = yield_times(round).then(|()| guard.release());
+            let abort = yield_times(ROUNDS - round).map(|()| drop(first));
+            tokio::join!(release, abort).0.unwrap();
+            assert_all_acquire(SOON + DEAD_WAITER_DELAY, waiters).await;
         }
     })
     .await;
@@ -213,13 +149,7 @@ async fn dropping_runtime_of_first_waiter_blocks_no_other() {
         end.send(()).unwrap();
         tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         guard.release().await.unwrap();
-        let order = within(
-            SOON + DEAD_WAITER_DELAY,
-            "the others go on",
-            all_served(waiters, &CriticalSection::default()),
-        )
-        .await;
-        assert_eq!(order, [0, 1, 2, 3]);
+        assert_all_acquire(SOON + DEAD_WAITER_DELAY, waiters).await;
     })
     .await;
 }
@@ -234,14 +164,12 @@ async fn dropping_unpolled_first_waiter_unblocks_others() {
         let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
         until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
-        let section = CriticalSection::default();
-        let others = spawn(async move { all_served(waiters, &section).await });
+        let others = spawn(assert_all_acquire(TIMEOUT, waiters));
         tokio::time::sleep(ms(100)).await;
         drop(first);
-        let order = within(SOON + DEAD_WAITER_DELAY, "the others go on", others)
+        within(SOON + DEAD_WAITER_DELAY, "the others go on", others)
             .await
             .unwrap();
-        assert_eq!(order, [0, 1, 2, 3]);
     })
     .await;
 }

@@ -3,11 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockManager, LockRequest, LostReason};
+use lock_runtime::{LockRequest, LostReason};
 use lock_tests::{Fixture, SOON, TIMEOUT, each_backend, eventually, within};
 
 use crate::support::{
-    LONG, drift, hold, manager, ms, request, soon, start_waiter, start_waiters, until_processes_wait,
+    LONG, drift, each_hand_off_setting, hold, manager, ms, request, soon, start_waiter, start_waiters,
+    until_processes_wait,
 };
 
 /// What a waiter asks for, and the ttl in it.
@@ -30,42 +31,41 @@ const OPTIONS: &[Options] = &[
     (|lock| lock.ttl(ms(2000)), ms(2000)),
 ];
 
-/// Lets them all have the lock, one after the other, each for 15 ms at least; `look` sees each in
-/// its first moment, with the moment in which the one before it ended.
-async fn acquire_in_turn(
-    fixture: &Fixture,
-    locks: &LockManager,
-    check: impl Fn(usize, &lock_runtime::LockGuard, Instant),
-) {
-    let guard = hold(fixture.another_manager()).await;
-    let waiters = start_waiters(fixture, OPTIONS.iter().map(|(options, _)| options(request(locks)))).await;
-    let mut ended = Instant::now();
-    guard.release().await.unwrap();
-    for (number, call) in waiters.into_iter().enumerate() {
-        let guard = soon("the next is served", call).await.unwrap();
-        check(number, &guard, ended);
-        tokio::time::sleep(ms(15)).await;
-        ended = Instant::now();
-        guard.release().await.unwrap();
-    }
-}
-
 #[tokio::test]
 async fn each_waiter_starts_with_validity_of_own_ttl() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            println!("on {}, hand-off: {hand_off}", fixture.name());
-            let locks = manager(&fixture, hand_off).await;
-            acquire_in_turn(&fixture, &locks, |number, guard, _| {
-                let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
-                assert!(guard.lease().is_held());
-                assert!(left <= ttl - drift(ttl), "{number}: {left:?} of {ttl:?} are left");
-                // A server that gives the lock on may give a short time first, which is renewed
-                // immediately.
-                let least = ttl.min(ms(2000)) / 3;
-                assert!(left >= least, "{number}: {left:?} of {ttl:?} are left");
-            })
-            .await;
+    const NEVER_RENEWED: [usize; 4] = [1, 2, 7, 8];
+    each_hand_off_setting(async |fixture, locks| {
+        let guard = hold(fixture.another_manager()).await;
+        let waiters = start_waiters(fixture, OPTIONS.iter().map(|(options, _)| options(request(&locks)))).await;
+        let mut released = Instant::now();
+        guard.release().await.unwrap();
+        for (id, waiter) in waiters.into_iter().enumerate() {
+            let guard = soon("the next waiter", waiter).await.unwrap();
+            let (ttl, left) = (OPTIONS[id].1, guard.lease().remaining());
+            // A server that passes the lock on may first grant a short lease, which is renewed at once.
+            let expected = ttl.min(ms(2000)) / 3..=ttl - drift(ttl);
+            assert!(expected.contains(&left), "{id}: {left:?} of {ttl:?} are left");
+            if NEVER_RENEWED.contains(&id) {
+                let missing = (ttl - drift(ttl)).saturating_sub(left + released.elapsed());
+                assert!(missing < ttl / 10, "{id}: the lease lacks {missing:?} of {ttl:?}");
+            }
+            if let Some(server) = fixture.server() {
+                let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
+                assert!(
+                    on_server <= ttl,
+                    "{id}: {on_server:?} on the server, with a ttl of {ttl:?}"
+                );
+                let left = guard.lease().remaining();
+                let on_server = on_server.max(server.ttl("lock:job").unwrap());
+                // A renewal may come between the reads, so the server's longer time counts.
+                assert!(
+                    left <= on_server + ms(100),
+                    "{id}: {left:?}, but {on_server:?} on the server"
+                );
+            }
+            tokio::time::sleep(ms(15)).await;
+            released = Instant::now();
+            guard.release().await.unwrap();
         }
     })
     .await;
@@ -73,47 +73,20 @@ async fn each_waiter_starts_with_validity_of_own_ttl() {
 
 #[tokio::test]
 async fn waiters_lease_soon_reaches_its_full_ttl() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            let guard = hold(fixture.another_manager()).await;
-            let ttl = Duration::from_secs(60);
-            let requests = [60, 60, 20, 60].map(|ttl| request(&locks).ttl(Duration::from_secs(ttl)));
-            let waiters = start_waiters(&fixture, requests).await;
-            guard.release().await.unwrap();
-            for (number, call) in waiters.into_iter().enumerate() {
-                let guard = soon("the next is served", call).await.unwrap();
-                let ttl = if number == 2 { ttl / 3 } else { ttl };
-                eventually("it has its whole ttl", SOON, async || {
-                    guard.lease().remaining() > ttl * 3 / 4
-                })
-                .await;
-                guard.release().await.unwrap();
-            }
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            println!("on {}, hand-off: {hand_off}", fixture.name());
-            let locks = manager(&fixture, hand_off).await;
-            acquire_in_turn(&fixture, &locks, |number, guard, ended| {
-                let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
-                if [1, 2, 7, 8].contains(&number) {
-                    let valid_until = Instant::now() + left;
-                    let whole = ended + ttl - drift(ttl);
-                    let short = whole.saturating_duration_since(valid_until);
-                    assert!(
-                        short < ttl / 10,
-                        "{number}: {short:?} of its {ttl:?} were gone before it began"
-                    );
-                }
+    each_hand_off_setting(async |fixture, locks| {
+        let guard = hold(fixture.another_manager()).await;
+        let ttl = Duration::from_secs(60);
+        let requests = [60, 60, 20, 60].map(|ttl| request(&locks).ttl(Duration::from_secs(ttl)));
+        let waiters = start_waiters(fixture, requests).await;
+        guard.release().await.unwrap();
+        for (number, call) in waiters.into_iter().enumerate() {
+            let guard = soon("the next is served", call).await.unwrap();
+            let ttl = if number == 2 { ttl / 3 } else { ttl };
+            eventually("it has its whole ttl", SOON, async || {
+                guard.lease().remaining() > ttl * 3 / 4
             })
             .await;
+            guard.release().await.unwrap();
         }
     })
     .await;
@@ -121,50 +94,23 @@ async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
 
 #[tokio::test]
 async fn unrenewed_lease_gets_full_ttl_after_long_wait() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let ttl = ms(1000);
-            let locks = manager(&fixture, hand_off).await;
-            for holder in [&locks, fixture.another_manager()] {
-                println!("on {}, hand-off: {hand_off}", fixture.name());
-                let guard = hold(holder).await;
-                let waiters = start_waiter(request(&locks).ttl(ttl).never_renew());
-                until_processes_wait(&fixture, 1).await;
-                tokio::time::sleep(ms(800)).await;
-                let ended = Instant::now();
-                guard.release().await.unwrap();
-                let guard = soon("it is served", waiters).await.unwrap();
-                let valid_until = Instant::now() + guard.lease().remaining();
-                let short = (ended + ttl - drift(ttl)).saturating_duration_since(valid_until);
-                assert!(short < ttl / 10, "{short:?} of its {ttl:?} were gone before it began");
-                guard.release().await.unwrap();
-            }
+    each_hand_off_setting(async |fixture, locks| {
+        let ttl = ms(1000);
+        for holder in [&locks, fixture.another_manager()] {
+            let guard = hold(holder).await;
+            let waiters = start_waiter(request(&locks).ttl(ttl).never_renew());
+            until_processes_wait(fixture, 1).await;
+            tokio::time::sleep(ms(800)).await;
+            let ended = Instant::now();
+            guard.release().await.unwrap();
+            let guard = soon("it is served", waiters).await.unwrap();
+            let valid_until = Instant::now() + guard.lease().remaining();
+            let short = (ended + ttl - drift(ttl)).saturating_duration_since(valid_until);
+            assert!(short < ttl / 10, "{short:?} of its {ttl:?} were gone before it began");
+            guard.release().await.unwrap();
         }
     })
     .await;
-}
-
-#[tokio::test]
-async fn the_server_knows_the_ttl_of_the_present_holder() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    for hand_off in [true, false] {
-        let locks = manager(&fixture, hand_off).await;
-        acquire_in_turn(&fixture, &locks, |number, guard, _| {
-            let (ttl, left) = (OPTIONS[number].1, guard.lease().remaining());
-            let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
-            assert!(
-                on_server <= ttl,
-                "{number}: {on_server:?} on the server, and its ttl is {ttl:?}"
-            );
-            // Its owner must not believe in it for longer than the server does. (It looked first.)
-            assert!(
-                left <= on_server + ms(100),
-                "{number}: {left:?} here, {on_server:?} on the server"
-            );
-        })
-        .await;
-    }
 }
 
 #[tokio::test]
@@ -242,33 +188,29 @@ async fn waiter_does_not_inherit_max_hold() {
 
 #[tokio::test]
 async fn hold_at_least_also_blocks_local_waiters() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let least = ms(900);
-            println!("on {}, hand-off: {hand_off}", fixture.name());
-            let locks = manager(&fixture, hand_off).await;
-            let guard = hold(fixture.another_manager()).await;
-            let before = start_waiter(request(&locks));
-            until_processes_wait(&fixture, 1).await;
-            let keeps = start_waiter(request(&locks).hold_at_least(least));
-            let same = start_waiter(request(&locks));
-            guard.release().await.unwrap();
-            let before = soon("the one before", before).await.unwrap();
-            let ended = Instant::now();
-            before.release().await.unwrap();
-            let keeps = soon("the one that keeps it", keeps).await.unwrap();
-            let other = start_waiter(request(fixture.manager()));
-            keeps.release().await.unwrap();
-            let next = futures_util::future::select(same, other);
-            let (next, rest) = within(least + SOON, "the next", next).await.factor_first();
-            assert!(
-                ended.elapsed() >= least - ms(1),
-                "the next came after {:?}",
-                ended.elapsed()
-            );
-            next.unwrap().release().await.unwrap();
-            soon("the last", rest).await.unwrap().release().await.unwrap();
-        }
+    each_hand_off_setting(async |fixture, locks| {
+        let least = ms(900);
+        let guard = hold(fixture.another_manager()).await;
+        let before = start_waiter(request(&locks));
+        until_processes_wait(fixture, 1).await;
+        let keeps = start_waiter(request(&locks).hold_at_least(least));
+        let same = start_waiter(request(&locks));
+        guard.release().await.unwrap();
+        let before = soon("the one before", before).await.unwrap();
+        let ended = Instant::now();
+        before.release().await.unwrap();
+        let keeps = soon("the one that keeps it", keeps).await.unwrap();
+        let other = start_waiter(request(fixture.manager()));
+        keeps.release().await.unwrap();
+        let next = futures_util::future::select(same, other);
+        let (next, rest) = within(least + SOON, "the next", next).await.factor_first();
+        assert!(
+            ended.elapsed() >= least - ms(1),
+            "the next came after {:?}",
+            ended.elapsed()
+        );
+        next.unwrap().release().await.unwrap();
+        soon("the last", rest).await.unwrap().release().await.unwrap();
     })
     .await;
 }
@@ -282,12 +224,7 @@ async fn waiter_does_not_inherit_hold_at_least() {
         until_processes_wait(&fixture, 1).await;
         let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
         guard.release().await.unwrap();
-        soon("the one that keeps it", keeps)
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        soon("the first waiter", keeps).await.unwrap().release().await.unwrap();
         for call in waiters.drain(..) {
             soon("the next", call).await.unwrap().release().await.unwrap();
         }

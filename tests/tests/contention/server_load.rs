@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
-use lock_tests::RedisServer;
+use lock_runtime::LockRequest;
+use lock_tests::{Fixture, RedisServer};
 
-use crate::support::{LONG, hold, start_waiter, until_queued};
+use crate::support::{LONG, connect, hold, manager, polling_request, request, start_waiter, until_queued};
 
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -24,16 +24,9 @@ fn scripts(server: &RedisServer) -> u64 {
 }
 
 /// The scripts that so many waiters cost, from before they come until they have waited for a while.
-async fn cost(server: &RedisServer, locks: &LockManager, waiters: usize, seldom: bool) -> u64 {
+async fn cost(server: &RedisServer, waiters: usize, request: &LockRequest) -> u64 {
     scripts(server);
-    let request = || {
-        if seldom {
-            request(locks)
-        } else {
-            locks.lock("job").ttl(LONG).wait(LONG)
-        }
-    };
-    let waiters: Vec<_> = (0..waiters).map(|_| start_waiter(request())).collect();
+    let waiters: Vec<_> = (0..waiters).map(|_| start_waiter(request.clone())).collect();
     until_queued(server, 1).await;
     tokio::time::sleep(WINDOW).await;
     let scripts = scripts(server);
@@ -45,13 +38,12 @@ async fn cost(server: &RedisServer, locks: &LockManager, waiters: usize, seldom:
 #[tokio::test]
 async fn script_count_does_not_grow_with_waiters() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
-    let holder = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
+    let holder = connect(&server).await;
     let _guard = hold(&holder).await;
-    for seldom in [true, false] {
-        let one = cost(&server, &locks, 5, seldom).await;
-        let many = cost(&server, &locks, 500, seldom).await;
-        println!("scripts in {WINDOW:?}: {one} with 5 waiters, {many} with 500 (re-checks seldom: {seldom})");
+    for request in [request(&locks), polling_request(&locks)] {
+        let one = cost(&server, 5, &request).await;
+        let many = cost(&server, 500, &request).await;
         // By default one waiter looks again each 20 to 500 ms.
         assert!(many <= one + 60, "{one} scripts with 5 waiters, {many} with 500");
     }
@@ -59,33 +51,24 @@ async fn script_count_does_not_grow_with_waiters() {
 
 #[tokio::test]
 async fn scripts_per_acquire_stay_bounded_under_contention() {
-    let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
-    for hand_off in [false, true] {
-        let locks = if hand_off {
-            locks.clone()
-        } else {
-            LockManager::builder()
-                .url(server.url())
-                .hand_off(false)
-                .connect()
-                .await
-                .unwrap()
-        };
-        scripts(&server);
-        let calls = (0..400).map(|_| async { locks.lock("job").ttl(LONG).wait(LONG).run(async {}).await.unwrap() });
-        futures_util::future::join_all(calls).await;
-        let scripts = scripts(&server);
-        println!("{scripts} scripts for 400 turns, hand-off: {hand_off}");
-        let most = if hand_off { 200 } else { 400 * 4 };
-        assert!(scripts <= most, "{scripts} scripts for 400 turns, hand-off: {hand_off}");
+    let fixture = Fixture::redis().await;
+    for (hand_off, limit) in [(false, 400 * 4), (true, 200)] {
+        let (locks, server) = (manager(&fixture, hand_off).await, fixture.server().unwrap());
+        scripts(server);
+        let calls = (0..400).map(|_| polling_request(&locks).run(async {}));
+        futures_util::future::try_join_all(calls).await.unwrap();
+        let scripts = scripts(server);
+        assert!(
+            scripts <= limit,
+            "{scripts} scripts for 400 calls, hand-off: {hand_off}"
+        );
     }
 }
 
 #[tokio::test]
 async fn uncontended_call_does_not_write_to_wait_queue() {
     let server = RedisServer::start();
-    let locks = LockManager::connect(&server.url()).await.unwrap();
+    let locks = connect(&server).await;
     // Until the scripts are known, and the connections are there.
     for _ in 0..10 {
         locks.lock("job").ttl(LONG).run(async {}).await.unwrap();

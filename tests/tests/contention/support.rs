@@ -1,55 +1,73 @@
-//! Shared helpers: time limits, waiters in a known order, and a critical section that detects
-//! overlaps.
+//! Shared helpers: requests, waiters that start in a known order, and a critical section that
+//! detects overlapping holders.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, eventually, spawn, within};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
-/// A ttl that no test lives to see.
+/// A ttl or a wait that outlasts every test.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
-/// What the line costs at most when a claim in it is dead.
+/// The longest that a dead process in the wait queue delays the waiters behind it.
 pub(crate) const DEAD_WAITER_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// What is taken off a ttl for clocks that differ.
+/// The part of a ttl that a holder gives up to allow for clock drift.
 pub(crate) fn drift(ttl: Duration) -> Duration {
     ttl / 100 + ms(2)
 }
 
-/// As [`within`], [`SOON`].
+/// Awaits `future`, which must end within [`SOON`].
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     within(SOON, what, future).await
 }
 
-/// The lock that all want, with a long ttl and a long wait, and re-checks so far apart that only a
-/// wake-up can be the reason of being on time.
-pub(crate) fn request(locks: &LockManager) -> LockRequest {
-    let request = locks.lock("job").ttl(LONG).wait(LONG);
-    request.backoff(Duration::from_secs(50), Duration::from_secs(55))
+pub(crate) async fn connect(server: &RedisServer) -> LockManager {
+    LockManager::connect(server.url()).await.unwrap()
 }
 
-/// As [`request`], with the re-checks that are the default: half a second apart at most.
+/// Returns another manager for the fixture's locks.
+pub(crate) async fn manager(fixture: &Fixture, hand_off: bool) -> LockManager {
+    fixture.builder().hand_off(hand_off).connect().await.unwrap()
+}
+
+/// Runs `test` on each backend, with a manager that hands leases off and with one that does not.
+pub(crate) async fn each_hand_off_setting(test: impl AsyncFn(&Fixture, LockManager)) {
+    each_backend(async |fixture| {
+        for hand_off in [true, false] {
+            println!("hand-off: {hand_off}");
+            test(&fixture, manager(&fixture, hand_off).await).await;
+        }
+    })
+    .await;
+}
+
+/// Returns a request for the contended lock. It polls less often than [`TIMEOUT`], so only a wake-up
+/// can get it the lock in time.
+pub(crate) fn request(locks: &LockManager) -> LockRequest {
+    polling_request(locks).backoff(Duration::from_secs(50), Duration::from_secs(55))
+}
+
+/// Returns a request for the contended lock with the default backoff, which is at most 500 ms.
 pub(crate) fn polling_request(locks: &LockManager) -> LockRequest {
     locks.lock("job").ttl(LONG).wait(LONG)
 }
 
-/// Takes it, which is free.
+/// Acquires the contended lock, which must be free.
 pub(crate) async fn hold(locks: &LockManager) -> LockGuard {
-    soon("a free lock is taken", request(locks).acquire()).await.unwrap()
+    soon("acquiring a free lock", request(locks).acquire()).await.unwrap()
 }
 
-/// A call in a task of its own, which is gone when this is dropped.
+/// A waiting call in its own task. Dropping it cancels the call.
 pub(crate) struct Waiter(JoinHandle<Result<LockGuard, LockError>>);
 
 impl Future for Waiter {
@@ -66,33 +84,15 @@ impl Drop for Waiter {
     }
 }
 
-/// A call that has asked, and was not answered yet. Those who are made one after the other have
-/// asked in that order.
+/// Polls the call once before spawning it, so waiters queue in the order in which they are started.
 pub(crate) fn start_waiter(request: LockRequest) -> Waiter {
     let mut call = request.acquire().boxed();
-    assert!(call.as_mut().now_or_never().is_none(), "the lock is held");
+    assert!(call.as_mut().now_or_never().is_none(), "the call did not wait");
     Waiter(spawn(call))
 }
 
-/// Waits until so many processes are in the queue for the job.
-pub(crate) async fn until_queued(server: &RedisServer, processes: usize) {
-    eventually(
-        &format!("{processes} processes are in the queue"),
-        TIMEOUT,
-        async || server.queue_length("job") == processes,
-    )
-    .await;
-}
-
-/// Waits until calls wait: on Redis, until so many processes are in the queue for them.
-pub(crate) async fn until_processes_wait(fixture: &Fixture, processes: usize) {
-    if let Some(server) = fixture.server() {
-        until_queued(server, processes).await;
-    }
-}
-
-/// Calls of one process that came one after the other. The first is in the queue when the second
-/// comes: a process opens its connections with its first call, and that may be overtaken.
+/// Starts waiters in one process. The second starts only when the first is queued, because the first
+/// opens the connections and could be overtaken meanwhile.
 pub(crate) async fn start_waiters(
     fixture: &Fixture,
     requests: impl IntoIterator<Item = LockRequest>,
@@ -107,81 +107,67 @@ pub(crate) async fn start_waiters(
     waiters
 }
 
-/// A manager on the same locks that hands leases on, or does not.
-pub(crate) async fn manager(fixture: &Fixture, hand_off: bool) -> LockManager {
-    fixture.builder().hand_off(hand_off).connect().await.unwrap()
+/// Waits until the server's wait queue has this many processes.
+pub(crate) async fn until_queued(server: &RedisServer, processes: usize) {
+    let is_queued = async || server.queue_length("job") == processes;
+    eventually(&format!("{processes} processes are queued"), TIMEOUT, is_queued).await;
 }
 
-/// Uses the lock once and says which keys that leaves: the fencing counter.
-pub(crate) async fn helper_keys(server: &RedisServer, locks: &LockManager) -> Vec<String> {
-    hold(locks).await.release().await.unwrap();
-    let keys = server.keys();
-    assert!(keys.len() <= 1, "{keys:?}");
-    keys
-}
-
-/// Waits until nothing but these keys is left.
-pub(crate) async fn until_only(server: &RedisServer, helpers: &[String]) {
-    let mut keys = Vec::new();
-    let start = Instant::now();
-    while start.elapsed() < SOON + DEAD_WAITER_DELAY {
-        keys = server.keys();
-        if keys == helpers {
-            return;
-        }
-        tokio::time::sleep(ms(5)).await;
+/// Calls [`until_queued`] on Redis, and returns at once on other backends.
+pub(crate) async fn until_processes_wait(fixture: &Fixture, processes: usize) {
+    if let Some(server) = fixture.server() {
+        until_queued(server, processes).await;
     }
-    panic!("this is left behind: {keys:?}");
 }
 
-/// A room that only one may be in; writes down who came, and with which fencing token.
+/// On Redis, waits until the fencing counter is the only key.
+pub(crate) async fn until_cleaned_up(fixture: &Fixture) {
+    if let Some(server) = fixture.server() {
+        let is_clean = async || server.keys().iter().all(|key| key == "lock:distributed-lock:fences");
+        eventually("no key is left", SOON + DEAD_WAITER_DELAY, is_clean).await;
+    }
+}
+
+/// Records who enters it. Panics if two holders overlap or a fencing token does not increase.
 #[derive(Clone, Default)]
-pub(crate) struct CriticalSection(Arc<Inside>);
+pub(crate) struct CriticalSection(Arc<Mutex<State>>);
 
 #[derive(Default)]
-struct Inside {
-    somebody: AtomicBool,
-    first_fence: AtomicU64,
-    last_fence: AtomicU64,
-    entries: Mutex<Vec<usize>>,
+struct State {
+    is_occupied: bool,
+    /// The id and the fencing token of each holder.
+    entries: Vec<(usize, u64)>,
 }
 
-/// Somebody in the room; leaves when dropped.
+/// Leaves the critical section when it is dropped.
 pub(crate) struct Entry(CriticalSection);
 
 impl CriticalSection {
     pub(crate) fn enter(&self, id: usize, lease: &Lease) -> Entry {
-        assert!(lease.is_held(), "{id} was let in with {lease:?}");
-        assert!(!self.0.somebody.swap(true, Ordering::SeqCst), "{id} is not alone");
-        let entry = Entry(self.clone());
-        let fence = lease.fence().get();
-        let last = self.0.last_fence.swap(fence, Ordering::SeqCst);
-        assert!(last < fence, "fence {fence} came after {last}");
-        if last == 0 {
-            self.0.first_fence.store(fence, Ordering::SeqCst);
-        }
-        self.0.entries.lock().unwrap().push(id);
-        entry
+        assert!(lease.is_held(), "{id} entered with {lease:?}");
+        let (mut state, fence) = (self.0.lock().unwrap(), lease.fence().get());
+        let (was_occupied, last) = (state.is_occupied, state.entries.last().map_or(0, |entry| entry.1));
+        state.is_occupied = true;
+        state.entries.push((id, fence));
+        // A panic must not poison the mutex, because other holders need it to leave.
+        drop(state);
+        assert!(!was_occupied, "{id} overlaps with another holder");
+        assert!(last < fence, "fencing token {fence} came after {last}");
+        Entry(self.clone())
     }
 
-    /// Who came, in order.
+    /// Returns the holders' ids in the order in which they entered.
     pub(crate) fn entries(&self) -> Vec<usize> {
-        self.0.entries.lock().unwrap().clone()
+        self.0.lock().unwrap().entries.iter().map(|entry| entry.0).collect()
     }
 
-    /// The first fencing token with which somebody came.
     pub(crate) fn first_fence(&self) -> u64 {
-        self.0.first_fence.load(Ordering::SeqCst)
+        self.0.lock().unwrap().entries[0].1
     }
 
-    /// The last fencing token with which somebody came.
-    pub(crate) fn fence(&self) -> u64 {
-        self.0.last_fence.load(Ordering::SeqCst)
-    }
-
-    /// How often each of so many came.
-    pub(crate) fn counts(&self, visitors: usize) -> Vec<usize> {
-        let mut counts = vec![0; visitors];
+    /// Returns how often each id below `ids` has entered.
+    pub(crate) fn counts(&self, ids: usize) -> Vec<usize> {
+        let mut counts = vec![0; ids];
         self.entries().iter().for_each(|id| counts[*id] += 1);
         counts
     }
@@ -189,43 +175,31 @@ impl CriticalSection {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.0.0.somebody.store(false, Ordering::SeqCst);
+        self.0.0.lock().unwrap().is_occupied = false;
     }
 }
 
-/// Lets the waiters continue, each into the room when it has the lock, and out immediately; gives
-/// the order in which they came.
-pub(crate) async fn served(waiters: Vec<Waiter>, section: &CriticalSection) -> Vec<usize> {
-    let before = section.entries().len();
-    let calls: Vec<_> = waiters
-        .into_iter()
-        .enumerate()
-        .map(|(id, call)| {
-            let section = section.clone();
-            spawn(async move {
-                let guard = call.await.unwrap();
-                let entry = section.enter(id, guard.lease());
-                tokio::task::yield_now().await;
-                drop(entry);
-                guard.release().await.unwrap();
-            })
+/// Asserts that all waiters acquire and release the lock within `bound`, one at a time. A waiter's
+/// id in the returned section is its index.
+pub(crate) async fn assert_all_acquire(bound: Duration, waiters: Vec<Waiter>) -> CriticalSection {
+    let section = CriticalSection::default();
+    let tasks = waiters.into_iter().enumerate().map(|(id, waiter)| {
+        let section = section.clone();
+        spawn(async move {
+            let guard = waiter.await.unwrap();
+            let entry = section.enter(id, guard.lease());
+            tokio::task::yield_now().await;
+            drop(entry);
+            guard.release().await.unwrap();
         })
-        .collect();
-    for (id, call) in calls.into_iter().enumerate() {
-        within(TIMEOUT, &format!("{id} gets its turn"), call).await.unwrap();
-    }
-    section.entries().split_off(before)
+    });
+    let all = futures_util::future::try_join_all(tasks);
+    within(bound, "all waiters acquire the lock", all).await.unwrap();
+    section
 }
 
-/// As [`served`], where the order is not what it is about: who was served, sorted.
-pub(crate) async fn all_served(waiters: Vec<Waiter>, section: &CriticalSection) -> Vec<usize> {
-    let mut id = served(waiters, section).await;
-    id.sort_unstable();
-    id
-}
-
-/// The median of some times.
-pub(crate) fn median(mut values: Vec<u64>) -> u64 {
-    values.sort_unstable();
-    values[values.len() / 2]
+/// Asserts that the waiters acquire the lock in their order.
+pub(crate) async fn assert_acquire_in_order(waiters: Vec<Waiter>) {
+    let order = assert_all_acquire(TIMEOUT, waiters).await.entries();
+    assert!(order.is_sorted(), "{order:?}");
 }

@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use lock_runtime::LockRequest;
 use lock_tests::{Fixture, SOON, each_backend, spawn, within};
 
 use crate::support::{
-    CriticalSection, LONG, all_served, helper_keys, hold, manager, ms, request, soon, start_waiter, until_only,
-    until_processes_wait, until_queued,
+    LONG, assert_all_acquire, each_hand_off_setting, hold, manager, ms, request, soon, start_waiter, until_cleaned_up,
+    until_processes_wait,
 };
 
 /// How late a conflict may come.
@@ -27,16 +28,13 @@ async fn assert_times_out(request: LockRequest, wait: Duration) {
 
 #[tokio::test]
 async fn each_waiter_times_out_at_its_own_deadline() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            let _guard = hold(fixture.another_manager()).await;
-            let calls = (0..30).map(|number| {
-                let wait = ms([1500, 100, 700, 300, 0, 1000][number % 6]);
-                assert_times_out(request(&locks), wait)
-            });
-            futures_util::future::join_all(calls).await;
-        }
+    each_hand_off_setting(async |fixture, locks| {
+        let _guard = hold(fixture.another_manager()).await;
+        let calls = (0..30).map(|number| {
+            let wait = ms([1500, 100, 700, 300, 0, 1000][number % 6]);
+            assert_times_out(request(&locks), wait)
+        });
+        join_all(calls).await;
     })
     .await;
 }
@@ -45,22 +43,16 @@ async fn each_waiter_times_out_at_its_own_deadline() {
 async fn thousand_waiters_time_out_punctually_and_leave_no_keys() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
-        let helpers = match fixture.server() {
-            Some(server) => helper_keys(server, &locks).await,
-            None => Vec::new(),
-        };
         let guard = hold(fixture.another_manager()).await;
         let wait = Duration::from_secs(2);
         let calls = (0..1000).map(|_| assert_times_out(request(&locks), wait));
-        futures_util::future::join_all(calls).await;
+        join_all(calls).await;
         // The process leaves the server's wait queue in the background. Until then, a release would
         // grant it the lock.
         until_processes_wait(&fixture, 0).await;
         guard.release().await.unwrap();
         assert!(soon("a look", locks.inspect("job")).await.unwrap().is_none());
-        if let Some(server) = fixture.server() {
-            until_only(server, &helpers).await;
-        }
+        until_cleaned_up(&fixture).await;
         hold(&locks).await.release().await.unwrap();
     })
     .await;
@@ -70,22 +62,14 @@ async fn thousand_waiters_time_out_punctually_and_leave_no_keys() {
 async fn thousand_cancelled_waiters_leave_no_keys() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
-        let helpers = match fixture.server() {
-            Some(server) => helper_keys(server, &locks).await,
-            None => Vec::new(),
-        };
         let guard = hold(fixture.another_manager()).await;
         let waiters: Vec<_> = (0..1000).map(|_| start_waiter(request(&locks))).collect();
         until_processes_wait(&fixture, 1).await;
         drop(waiters);
         // The line does not outlive the last who stood in it, although the lock is still held.
-        if let Some(server) = fixture.server() {
-            until_queued(server, 0).await;
-        }
+        until_processes_wait(&fixture, 0).await;
         guard.release().await.unwrap();
-        if let Some(server) = fixture.server() {
-            until_only(server, &helpers).await;
-        }
+        until_cleaned_up(&fixture).await;
         hold(&locks).await.release().await.unwrap();
     })
     .await;
@@ -93,25 +77,22 @@ async fn thousand_cancelled_waiters_leave_no_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_cancelled_during_grant_leave_lock_free() {
-    each_backend(async |fixture: Fixture| {
-        for hand_off in [true, false] {
-            let locks = manager(&fixture, hand_off).await;
-            for round in 0..60_u64 {
-                let guard = hold([fixture.another_manager(), &locks][usize::from(round % 3 == 0)]).await;
-                let waiters: Vec<_> = (0..3).map(|_| start_waiter(request(&locks))).collect();
-                if round % 2 == 0 {
-                    until_processes_wait(&fixture, 1).await;
-                }
-                let release = spawn(guard.release());
-                let begun = Instant::now();
-                while begun.elapsed() < Duration::from_micros(round * 25) {
-                    tokio::task::yield_now().await;
-                }
-                drop(waiters);
-                release.await.unwrap().unwrap();
-                let guard = soon("the lock is free", request(&locks).acquire()).await.unwrap();
-                guard.release().await.unwrap();
+    each_hand_off_setting(async |fixture, locks| {
+        for round in 0..60_u64 {
+            let guard = hold([fixture.another_manager(), &locks][usize::from(round % 3 == 0)]).await;
+            let waiters: Vec<_> = (0..3).map(|_| start_waiter(request(&locks))).collect();
+            if round % 2 == 0 {
+                until_processes_wait(fixture, 1).await;
             }
+            let release = spawn(guard.release());
+            let begun = Instant::now();
+            while begun.elapsed() < Duration::from_micros(round * 25) {
+                tokio::task::yield_now().await;
+            }
+            drop(waiters);
+            release.await.unwrap().unwrap();
+            let guard = soon("the lock is free", request(&locks).acquire()).await.unwrap();
+            guard.release().await.unwrap();
         }
     })
     .await;
@@ -121,11 +102,6 @@ async fn waiters_cancelled_during_grant_leave_lock_free() {
 async fn waiters_timing_out_during_grant_either_hold_or_conflict() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
-        let helpers = match fixture.server() {
-            Some(server) => helper_keys(server, &locks).await,
-            None => Vec::new(),
-        };
-        let (mut served, mut refused) = (0, 0);
         for round in 0..30 {
             let guard = hold(fixture.another_manager()).await;
             let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks).wait(ms(100)))).collect();
@@ -136,21 +112,14 @@ async fn waiters_timing_out_during_grant_either_hold_or_conflict() {
                     Ok(guard) => {
                         guard.lease().ensure_held().unwrap();
                         guard.release().await.unwrap();
-                        served += 1;
                     }
-                    Err(error) => {
-                        assert!(error.is_conflict(), "{error:?}");
-                        refused += 1;
-                    }
+                    Err(error) => assert!(error.is_conflict(), "{error:?}"),
                 }
             }
             let next = soon("the lock is free", fixture.manager().lock("job").wait(LONG).acquire()).await;
             next.unwrap().release().await.unwrap();
         }
-        println!("on {}: {served} were served, {refused} were not", fixture.name());
-        if let Some(server) = fixture.server() {
-            until_only(server, &helpers).await;
-        }
+        until_cleaned_up(&fixture).await;
     })
     .await;
 }
@@ -168,13 +137,7 @@ async fn waiters_acquire_after_earlier_waiters_time_out() {
             call.await.unwrap();
         }
         guard.release().await.unwrap();
-        let served = within(
-            SOON,
-            "the patient ones are served",
-            all_served(patient, &CriticalSection::default()),
-        )
-        .await;
-        assert_eq!(served, [0, 1, 2]);
+        assert_all_acquire(SOON, patient).await;
     })
     .await;
 }

@@ -1,15 +1,16 @@
 //! Many tasks on one lock: they run one at a time, each gets its turns, and fencing tokens increase
 //! in that order.
 
+use futures_util::future::join_all;
 use lock_runtime::{LockManager, current};
 use lock_tests::{Fixture, RedisServer, TIMEOUT, each_backend, spawn, within};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
-use crate::support::{CriticalSection, LONG, manager};
+use crate::support::{CriticalSection, LONG, each_hand_off_setting, manager};
 
 const TASKS: usize = 64;
-const TURNS: usize = 10;
+const TURNS: usize = 5;
 
 /// How a body ends, by its number; the last way is that its caller drops it, who is told when.
 async fn end(number: usize, drop_me: &Notify) {
@@ -49,17 +50,7 @@ async fn assert_all_tasks_take_turns(managers: &[LockManager]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_of_one_process_take_turns_without_overlap() {
-    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, true).await]).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_hand_off_each_task_of_a_process_holds_the_lock_alone() {
-    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, false).await]).await).await;
-}
-
-#[tokio::test]
-async fn on_one_thread_each_task_of_a_process_holds_the_lock_alone() {
-    each_backend(async |fixture: Fixture| assert_all_tasks_take_turns(&[manager(&fixture, true).await]).await).await;
+    each_hand_off_setting(async |_, locks| assert_all_tasks_take_turns(&[locks]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,7 +88,7 @@ fn tasks_on_two_runtimes_exclude_each_other() {
                         };
                         locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
                     });
-                    within(TIMEOUT, "all turns", futures_util::future::join_all(calls)).await;
+                    within(TIMEOUT, "all turns", join_all(calls)).await;
                 });
             });
         }

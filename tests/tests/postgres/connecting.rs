@@ -47,17 +47,10 @@ fn invalid_url_error_names_part_and_hides_password() {
         assert!(!format!("{error:?}").contains("s3cret"), "{error}");
     }
     let builder = |url| LockManager::builder().url(url);
-    assert_says(
-        &builder("postgres://h").min_replicas(1).connect_lazy().unwrap_err(),
-        "synchronous_standby_names",
-    );
-    assert_says(
-        &builder("redis://h")
-            .notifications_url("postgres://h")
-            .connect_lazy()
-            .unwrap_err(),
-        "notifications_url",
-    );
+    let replicas = builder("postgres://h").min_replicas(1);
+    assert_says(&replicas.connect_lazy().unwrap_err(), "synchronous_standby_names");
+    let notifications = builder("redis://h").notifications_url("postgres://h");
+    assert_says(&notifications.connect_lazy().unwrap_err(), "notifications_url");
 }
 
 #[tokio::test]
@@ -75,21 +68,11 @@ async fn login_works_by_url_socket_or_callback_and_errors_name_cause() {
     connect(&login("guarded:a%40b@")).await;
     let is_rotated = AtomicBool::new(false);
     let credentials = move || {
-        std::future::ready(Ok((
-            "guarded",
-            if is_rotated.swap(true, Ordering::Relaxed) {
-                "a@b"
-            } else {
-                "old"
-            },
-        )))
+        let password = ["old", "a@b"][usize::from(is_rotated.swap(true, Ordering::Relaxed))];
+        std::future::ready(Ok(("guarded", password)))
     };
-    LockManager::builder()
-        .url(login(""))
-        .credentials(credentials)
-        .connect()
-        .await
-        .unwrap();
+    let builder = LockManager::builder().url(login("")).credentials(credentials);
+    builder.connect().await.unwrap();
     for (url, part) in [
         (login("guarded:wrong@"), "URL: user and password"),
         (login("guarded@"), "URL: user and password"),
@@ -125,24 +108,12 @@ async fn requested_tls_is_required_and_verified() {
         server.folder().display()
     ))
     .await;
-    assert_says(
-        &LockManager::connect(format!("{url}?sslmode=disable"))
-            .await
-            .unwrap_err(),
-        "no encryption",
-    );
-    assert_says(
-        &LockManager::connect(format!("{url}?sslmode=verify-full"))
-            .await
-            .unwrap_err(),
-        "Tls::ca",
-    );
-    assert_says(
-        &trusting(&authority, &url.replace("127.0.0.1", "localhost"))
-            .await
-            .unwrap_err(),
-        "not for this host name",
-    );
+    for (mode, text) in [("disable", "no encryption"), ("verify-full", "Tls::ca")] {
+        let result = LockManager::connect(format!("{url}?sslmode={mode}")).await;
+        assert_says(&result.unwrap_err(), text);
+    }
+    let other_host = trusting(&authority, &url.replace("127.0.0.1", "localhost")).await;
+    assert_says(&other_host.unwrap_err(), "not for this host name");
 }
 
 #[test]

@@ -69,13 +69,13 @@ async fn full_disk_is_reported_as_unavailable() {
         std::fs::rename(&file, &saved).unwrap();
         std::os::unix::fs::symlink("/dev/full", &file).unwrap();
         server.restart();
-        eventually("the error", TIMEOUT, async || {
+        let names_disk = async || {
             unavailable(&locks)
                 .await
                 .to_string()
                 .contains("disk of the server is full")
-        })
-        .await;
+        };
+        eventually("the error", TIMEOUT, names_disk).await;
         std::fs::rename(saved, file).unwrap();
         server.restart();
         drop(hold(&locks, "b").await);
@@ -173,15 +173,8 @@ async fn lost_reply_fails_no_call_and_leaves_no_lock() {
 #[tokio::test]
 async fn locked_row_blocks_no_other_renewal() {
     each_way(async |fixture| {
-        let acquire = async |key| {
-            fixture
-                .manager()
-                .lock(key)
-                .renew_every(SECOND / 10)
-                .acquire()
-                .await
-                .unwrap()
-        };
+        let locks = fixture.manager();
+        let acquire = async |key| locks.lock(key).renew_every(SECOND / 10).acquire().await.unwrap();
         let (blocked, other) = (acquire("a").await, acquire("b").await);
         let admin = session(
             fixture.url(),

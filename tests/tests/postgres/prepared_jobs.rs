@@ -37,23 +37,14 @@ async fn job_runs_only_after_commit_and_delays_no_other() {
             let late = store(&fixture, &sent, "late").await;
             for (transaction, ticket) in [store(&fixture, &sent, "early").await, late] {
                 transaction.batch_execute("COMMIT").await.unwrap();
-                assert_eq!(
-                    within(5 * SECOND, "the call", locks.queue().wait(ticket))
-                        .await
-                        .unwrap(),
-                    JobOutcome::Done
-                );
+                let outcome = within(5 * SECOND, "the job", locks.queue().wait(ticket)).await;
+                assert_eq!(outcome.unwrap(), JobOutcome::Done);
             }
             open.batch_execute("ROLLBACK").await.unwrap();
             assert!(locks.queue().get(lost).await.unwrap().is_none());
         };
-        locks
-            .worker()
-            .state(locks.clone())
-            .state(sent.clone())
-            .run_until(scene)
-            .await
-            .unwrap();
+        let worker = locks.worker().state(locks.clone()).state(sent.clone());
+        worker.run_until(scene).await.unwrap();
         assert_eq!(*sent.lock().unwrap(), ["early", "late"]);
     })
     .await;

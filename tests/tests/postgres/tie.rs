@@ -13,19 +13,11 @@ const TABLE: &str = "SET ROLE shop; CREATE TABLE notes (id int)";
 async fn holder_commits_and_renews_at_every_isolation_level() {
     each_way(async |fixture| {
         sql(&fixture, TABLE);
-        let guard = fixture
-            .manager()
-            .lock("a \"b\"\0")
-            .renew_every(SECOND / 10)
-            .acquire()
-            .await
-            .unwrap();
+        let request = fixture.manager().lock("a \"b\"\0").renew_every(SECOND / 10);
+        let guard = request.acquire().await.unwrap();
         for level in LEVELS {
-            let transaction = session(
-                fixture.url(),
-                &format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)"),
-            )
-            .await;
+            let begin = format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)");
+            let transaction = session(fixture.url(), &begin).await;
             until_renewed(guard.lease()).await;
             tie(&transaction, guard.lease()).await.unwrap();
             until_renewed(guard.lease()).await;
@@ -41,19 +33,14 @@ async fn takeover_of_one_key_prevents_commit_despite_ignored_error() {
     each_way(async |fixture| {
         sql(&fixture, TABLE);
         for (level, taken) in LEVELS.into_iter().zip(["b", "a", "c"]) {
-            let old = fixture
+            let request = fixture
                 .manager()
                 .lock_all(["a", "b", "c"])
                 .ttl(SECOND / 2)
-                .never_renew()
-                .acquire()
-                .await
-                .unwrap();
-            let transaction = session(
-                fixture.url(),
-                &format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)"),
-            )
-            .await;
+                .never_renew();
+            let old = request.acquire().await.unwrap();
+            let begin = format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)");
+            let transaction = session(fixture.url(), &begin).await;
             let _new = hold(fixture.another_manager(), taken).await;
             let error = tie(&transaction, old.lease()).await.unwrap_err();
             assert!(
@@ -93,14 +80,8 @@ async fn tied_transaction_keeps_lock_however_lease_ends() {
 async fn idle_tied_transaction_is_ended_after_one_ttl() {
     each_way(async |fixture| {
         let transaction = session(fixture.url(), "BEGIN").await;
-        let old = fixture
-            .manager()
-            .lock("a")
-            .ttl(3 * SECOND)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
+        let request = fixture.manager().lock("a").ttl(3 * SECOND).never_renew();
+        let old = request.acquire().await.unwrap();
         tie(&transaction, old.lease()).await.unwrap();
         let _new = hold(fixture.another_manager(), "a").await;
         transaction.batch_execute("COMMIT").await.unwrap_err();
@@ -168,14 +149,8 @@ async fn tie_without_postgres_lease_explains_fix() {
 async fn tied_transaction_with_unread_rows_is_ended() {
     each_way(async |fixture| {
         let transaction = session(fixture.url(), "BEGIN").await;
-        let old = fixture
-            .manager()
-            .lock("a")
-            .ttl(3 * SECOND)
-            .never_renew()
-            .acquire()
-            .await
-            .unwrap();
+        let request = fixture.manager().lock("a").ttl(3 * SECOND).never_renew();
+        let old = request.acquire().await.unwrap();
         tie(&transaction, old.lease()).await.unwrap();
         let _unread = transaction
             .simple_query_raw("SELECT repeat('x', 10000) FROM generate_series(1, 100000)")

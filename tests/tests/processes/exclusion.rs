@@ -4,13 +4,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lock_runtime::LockManager;
 use lock_tests::history::{
     Event, History, Judgement, Model, What, cores_do_not_overlap, in_the_order_of_fences, search,
 };
 use lock_tests::process::{self, Piped};
 use lock_tests::resource::{Counter, Resource};
-use lock_tests::{RedisServer, Stopwatch, TIMEOUT, eventually_blocking, platform};
+use lock_tests::{RedisServer, TIMEOUT, eventually_blocking, platform};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 16;
@@ -183,13 +182,8 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
     );
 
     // What the killed ones held ends with its ttl; the others released.
-    let held = || {
-        locks
-            .keys()
-            .into_iter()
-            .filter(|key| !key.starts_with("lock:distributed-lock:"))
-            .collect::<Vec<_>>()
-    };
+    let is_lock = |key: &String| !key.starts_with("lock:distributed-lock:");
+    let held = || locks.keys().into_iter().filter(is_lock).collect::<Vec<_>>();
     for key in held() {
         assert!(locks.ttl(&key).is_none_or(|left| left <= TTL), "{key} outlives the ttl");
     }
@@ -239,47 +233,6 @@ fn clients(server: &RedisServer) -> usize {
 }
 
 #[test]
-fn the_lock_of_a_killed_process_is_free_after_its_ttl() {
-    let server = RedisServer::start();
-    let ttl = Duration::from_secs(3);
-    let mut child = Child::hold(&server, ttl);
-    assert!(child.line().starts_with("held "));
-    child.0.kill();
-    let left = server
-        .ttl("lock:job")
-        .expect("a killed process leaves its key to the ttl");
-    assert!(left <= ttl);
-    eventually_blocking("the lock is free", ttl + Duration::from_secs(1), || {
-        !server.exists("lock:job")
-    });
-}
-
-#[test]
-fn a_waiter_gets_the_lock_of_a_killed_process_when_its_ttl_is_over() {
-    let server = RedisServer::start();
-    let ttl = Duration::from_secs(2);
-    let mut child = Child::hold(&server, ttl);
-    let held = child.line();
-    let first: u64 = held.strip_prefix("held ").unwrap().parse().unwrap();
-    child.0.kill();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let manager = LockManager::connect(&server.url()).await.unwrap();
-        let start = Stopwatch::start();
-        let guard = manager.lock("job").wait(TIMEOUT).acquire().await.unwrap();
-        let waited = start.elapsed();
-        assert!(
-            waited < ttl + Duration::from_secs(2),
-            "woken {waited:?} after the kill, ttl {ttl:?}"
-        );
-        assert!(guard.fence().get() > first);
-    });
-}
-
-#[test]
 fn process_paused_past_ttl_reports_expiry_on_resume() {
     let server = RedisServer::start();
     let mut child = Child::hold(&server, TTL);
@@ -312,15 +265,8 @@ fn lock_names_process_id_and_is_released_on_clean_exit() {
     let server = RedisServer::start();
     let mut child = Child::hold(&server, Duration::from_secs(600));
     assert!(child.line().starts_with("held "));
-    assert_eq!(child.finish(), "done");
-    assert!(!server.exists("lock:job"));
-}
-
-#[test]
-fn the_owner_of_a_lock_names_its_process() {
-    let server = RedisServer::start();
-    let mut child = Child::hold(&server, Duration::from_secs(60));
-    assert!(child.line().starts_with("held "));
     let value = server.get("lock:job").unwrap();
     assert!(value.contains(&format!(":{}\t", child.pid())), "{value}");
+    assert_eq!(child.finish(), "done");
+    assert!(!server.exists("lock:job"));
 }

@@ -16,45 +16,25 @@ fn holder(how: &str, server: &RedisServer) -> Piped {
     process
 }
 
-fn leaves_no_lock(how: &str) {
-    let server = RedisServer::start();
-    // Several times: without anybody who waits, the release sometimes gets away all the same.
-    for _ in 0..5 {
-        holder(how, &server).finish();
-        assert!(!server.exists("lock:job"), "its lock is left: {how}");
-    }
-}
-
 #[test]
 fn exit_leaves_no_lock_however_guard_is_dropped() {
-    leaves_no_lock("main on one thread");
-    leaves_no_lock("main on several threads");
-}
-
-#[test]
-fn an_annotated_call_that_is_given_up_at_the_end_of_main_leaves_no_lock() {
-    leaves_no_lock("a call that is given up");
-}
-
-#[test]
-fn a_task_that_is_dropped_with_its_runtime_leaves_no_lock() {
-    leaves_no_lock("a task that ends with its runtime");
-}
-
-#[test]
-fn a_guard_that_is_dropped_after_the_runtime_leaves_no_lock() {
-    leaves_no_lock("a thread without a runtime");
-}
-
-#[test]
-fn a_guard_that_was_dropped_before_the_process_exits_leaves_no_lock() {
-    leaves_no_lock("exit after another thread's drop");
-    leaves_no_lock("exit in the middle of a task");
-}
-
-#[test]
-fn a_panic_of_main_leaves_no_lock() {
-    leaves_no_lock("a panic");
+    let server = RedisServer::start();
+    for how in [
+        "main on one thread",
+        "main on several threads",
+        "a call that is given up",
+        "a task that ends with its runtime",
+        "a thread without a runtime",
+        "exit after another thread's drop",
+        "exit in the middle of a task",
+        "a panic",
+    ] {
+        // Repeat, because the release could win the race with the exit even if nothing waited for it.
+        for _ in 0..5 {
+            holder(how, &server).finish();
+            assert!(!server.exists("lock:job"), "the lock is still held: {how}");
+        }
+    }
 }
 
 #[test]

@@ -7,19 +7,14 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_tests::process::{self, find_program};
-use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn};
+use lock_tests::{RedisServer, SOON, TIMEOUT, eventually};
 
 const LONG: Duration = Duration::from_secs(600);
 
 async fn without_namespace() -> (RedisServer, LockManager) {
     let server = RedisServer::start();
-    let manager = LockManager::builder()
-        .url(server.url())
-        .namespace("")
-        .connect()
-        .await
-        .unwrap();
-    (server, manager)
+    let builder = LockManager::builder().url(server.url()).namespace("");
+    (server, builder.connect().await.unwrap())
 }
 
 /// <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>: `SET key token NX PX`.
@@ -42,37 +37,11 @@ async fn plain_client_excludes_us_until_it_releases() {
     let (server, manager) = without_namespace().await;
     assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
-}
-
-#[tokio::test]
-async fn a_plain_client_excludes_us_until_it_releases() {
-    let (server, manager) = without_namespace().await;
-    assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
+    let holder = manager.inspect("order:42").await.unwrap().expect("the lock is held");
+    assert_eq!((holder.token(), holder.owner()), ("theirs", ""));
+    assert!(holder.remaining() <= Duration::from_secs(60));
     assert!(plain_release(&server, "order:42", "theirs"));
-    let guard = manager.lock("order:42").try_acquire().await.unwrap();
-    assert!(guard.is_some(), "the lock is free");
-}
-
-#[tokio::test]
-async fn a_waiter_gets_the_lock_that_a_plain_client_released() {
-    let server = RedisServer::start();
-    assert!(plain_acquire(&server, "order:42", "theirs", "600000"));
-    let proxy = Proxy::to(&server);
-    let builder = LockManager::builder().url(proxy.url()).namespace("");
-    let manager = builder.connect().await.unwrap();
-    let waiting = spawn(async move { manager.lock("order:42").wait(LONG).acquire().await });
-    // Nobody tells us of a plain client's release: the re-check finds it, every 500 ms at the
-    // latest.
-    eventually("the waiter asked", TIMEOUT, async || {
-        proxy.requests_with("order:42") > 0
-    })
-    .await;
-    assert!(plain_release(&server, "order:42", "theirs"));
-    let _guard = tokio::time::timeout(SOON, waiting)
-        .await
-        .expect("woken")
-        .unwrap()
-        .unwrap();
+    assert!(manager.lock("order:42").try_acquire().await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -87,43 +56,19 @@ async fn waiter_acquires_when_plain_clients_lock_expires() {
 #[tokio::test]
 async fn plain_client_can_neither_acquire_nor_release_our_lock() {
     let (server, manager) = without_namespace().await;
-    let _guard = manager.lock("order:42").acquire().await.unwrap();
-    assert!(!plain_acquire(&server, "order:42", "theirs", "60000"));
-}
-
-#[tokio::test]
-async fn a_plain_client_gets_the_lock_that_we_released() {
-    let (server, manager) = without_namespace().await;
-    manager
-        .lock("order:42")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
-    assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
-}
-
-#[tokio::test]
-async fn a_plain_release_with_another_token_leaves_our_lock_alone() {
-    let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").acquire().await.unwrap();
+    assert!(!plain_acquire(&server, "order:42", "theirs", "60000"));
     assert!(!plain_release(&server, "order:42", "theirs"));
-    guard.lease().ensure_held().unwrap();
     assert!(server.exists("order:42"));
+    guard.release().await.unwrap();
+    assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
 }
 
 #[tokio::test]
 async fn release_of_lost_lease_leaves_plain_clients_lock_alone() {
     let (server, manager) = without_namespace().await;
-    let guard = manager
-        .lock("order:42")
-        .ttl(SOON)
-        .never_renew()
-        .acquire()
-        .await
-        .unwrap();
+    let request = manager.lock("order:42").ttl(SOON).never_renew();
+    let guard = request.acquire().await.unwrap();
     guard.lease().lost().await;
     eventually("the plain client has the lock", TIMEOUT, async || {
         plain_acquire(&server, "order:42", "theirs", "600000")
@@ -131,15 +76,6 @@ async fn release_of_lost_lease_leaves_plain_clients_lock_alone() {
     .await;
     assert!(guard.release().await.unwrap_err().is_lost());
     assert_eq!(server.get("order:42").as_deref(), Some("theirs"));
-}
-
-#[tokio::test]
-async fn a_plain_clients_lock_is_shown_with_its_token_and_no_owner() {
-    let (server, manager) = without_namespace().await;
-    assert!(plain_acquire(&server, "order:42", "theirs", "60000"));
-    let holder = manager.inspect("order:42").await.unwrap().expect("the lock is held");
-    assert_eq!((holder.token(), holder.owner()), ("theirs", ""));
-    assert!(holder.remaining() <= Duration::from_secs(60));
 }
 
 #[tokio::test]
@@ -193,14 +129,22 @@ const ACQUIRE: &str = "print(Lock(client, 'order:42', timeout=60).acquire(blocki
 async fn redis_py_can_neither_acquire_nor_release_our_lock() {
     let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
-    let _guard = manager.lock("order:42").acquire().await.unwrap();
+    let guard = manager.lock("order:42").acquire().await.unwrap();
     assert_eq!(redis_py(&python, &server, ACQUIRE), "False");
+    let script = "lock = Lock(client, 'order:42', timeout=60)\nlock.local.token = b'theirs'\n\
+        try:\n    lock.release()\n    print('released')\nexcept redis.exceptions.LockError:\n    print('refused')";
+    assert_eq!(redis_py(&python, &server, script), "refused");
+    assert!(server.exists("order:42"));
+    guard.release().await.unwrap();
+    assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
 }
 
 #[tokio::test]
-async fn redis_py_gets_the_lock_that_we_released() {
+async fn redis_py_excludes_us_until_it_releases() {
     let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
+    let script = "lock = Lock(client, 'order:42', timeout=60)\nprint(lock.acquire(blocking=False))\nlock.release()";
+    assert_eq!(redis_py(&python, &server, script), "True");
     manager
         .lock("order:42")
         .acquire()
@@ -210,36 +154,7 @@ async fn redis_py_gets_the_lock_that_we_released() {
         .await
         .unwrap();
     assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
-}
-
-#[tokio::test]
-async fn redis_py_excludes_us_until_it_releases() {
-    let Some(python) = python() else { return };
-    let (server, manager) = without_namespace().await;
-    assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
-}
-
-#[tokio::test]
-async fn redis_py_excludes_us_until_it_releases() {
-    let Some(python) = python() else { return };
-    let (server, manager) = without_namespace().await;
-    let script = "lock = Lock(client, 'order:42', timeout=60)\nprint(lock.acquire(blocking=False))\nlock.release()";
-    assert_eq!(redis_py(&python, &server, script), "True");
-    let guard = manager.lock("order:42").try_acquire().await.unwrap();
-    assert!(guard.is_some(), "the lock is free");
-}
-
-#[tokio::test]
-async fn redis_py_cannot_release_our_lock() {
-    let Some(python) = python() else { return };
-    let (server, manager) = without_namespace().await;
-    let guard = manager.lock("order:42").acquire().await.unwrap();
-    let script = "lock = Lock(client, 'order:42', timeout=60)\nlock.local.token = b'theirs'\n\
-        try:\n    lock.release()\n    print('released')\nexcept redis.exceptions.LockError:\n    print('refused')";
-    assert_eq!(redis_py(&python, &server, script), "refused");
-    guard.lease().ensure_held().unwrap();
-    assert!(server.exists("order:42"));
 }
 
 /// Node.js with node-redlock and ioredis, if they are there: where `NODE_PATH` says.

@@ -121,15 +121,8 @@ async fn acquire_arriving_after_its_release_is_released_again() {
     let store = TestStore::default();
     store.inject(Method::Acquire, Fault::ArrivesLate(ms(1_500)), 1);
     let locks = manager(&store).await;
-    locks
-        .lock("a")
-        .ttl(LONG)
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
+    guard.release().await.unwrap();
     // The late request draws the second fencing token, so a probe sees a gap.
     let mut expected = 1;
     eventually("the late request has arrived", TIMEOUT, async || {
@@ -178,11 +171,8 @@ async fn hanging_keys_do_not_block_other_keys() {
             store.count(Method::Acquire) > 100
         })
         .await;
-        drop(
-            within(ms(4_000), "another key", locks.lock("free").acquire())
-                .await
-                .unwrap(),
-        );
+        let guard = within(ms(4_000), "another key", locks.lock("free").acquire()).await;
+        drop(guard.unwrap());
     };
     poll_until(async { tokio::join!(one_key, many_keys) }, other).await;
 }

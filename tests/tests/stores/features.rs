@@ -53,22 +53,10 @@ async fn unsupported_features_fail_before_any_request() {
 
 #[tokio::test]
 async fn min_replicas_is_invalid_for_store() {
-    let error = LockManager::builder()
-        .store(TestStore::default())
-        .min_replicas(1)
-        .connect()
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::InvalidOption {
-                option: "min_replicas",
-                ..
-            }
-        ),
-        "{error}"
-    );
+    let builder = LockManager::builder().store(TestStore::default()).min_replicas(1);
+    let error = builder.connect().await.unwrap_err();
+    let is_expected = matches!(&error, LockError::InvalidOption { option, .. } if *option == "min_replicas");
+    assert!(is_expected, "{error}");
 }
 
 #[tokio::test]
@@ -84,14 +72,8 @@ async fn lease_is_renewed_until_its_lock_is_deleted() {
 async fn hold_at_least_keeps_lock_after_release() {
     let store = TestStore::default();
     let locks = manager(&store).await;
-    let guard = locks
-        .lock("a")
-        .ttl(LONG)
-        .hold_at_least(LONG / 2)
-        .acquire()
-        .await
-        .unwrap();
-    guard.release().await.unwrap();
+    let request = locks.lock("a").ttl(LONG).hold_at_least(LONG / 2);
+    request.acquire().await.unwrap().release().await.unwrap();
     assert!(locks.lock("a").try_acquire().await.unwrap().is_none());
     assert!((LONG / 4..=LONG / 2).contains(&store.remaining("a").unwrap()));
 }

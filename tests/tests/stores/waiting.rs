@@ -67,14 +67,8 @@ async fn each_waiter_gets_own_grant_with_own_ttl() {
 async fn released_method_wakes_waiter_with_long_backoff() {
     let store = FullStore::default();
     let guard = manager(&store).await.lock("a").acquire().await.unwrap();
-    let waiter = tokio::spawn(
-        manager(&store)
-            .await
-            .lock("a")
-            .wait(LONG)
-            .backoff(LONG / 2, LONG)
-            .acquire(),
-    );
+    let request = manager(&store).await.lock("a").wait(LONG);
+    let waiter = tokio::spawn(request.backoff(LONG / 2, LONG).acquire());
     eventually("the call waits", LONG, async || store.0.count(Method::Acquire) >= 3).await;
     guard.release().await.unwrap();
     drop(within(ms(1_000), "the waiter", waiter).await.unwrap().unwrap());
@@ -85,13 +79,8 @@ async fn false_release_reports_cause_no_busy_loop() {
     let store = FullStore(TestStore::with_quirk(Quirk::ReleasedReturnsAtOnce));
     let _guard = manager(&store).await.lock("a").acquire().await.unwrap();
     let started = std::time::Instant::now();
-    let error = manager(&store)
-        .await
-        .lock("a")
-        .wait(ms(500))
-        .acquire()
-        .await
-        .unwrap_err();
+    let request = manager(&store).await.lock("a").wait(ms(500));
+    let error = request.acquire().await.unwrap_err();
     assert!(error.is_conflict(), "{error}");
     assert!(store.0.count(Method::Acquire) as u128 <= 20 + started.elapsed().as_millis() / 10);
 }
@@ -155,9 +144,6 @@ async fn multi_key_call_follows_backoff_and_names_held_key() {
         error.to_string().starts_with("lock `b` is held by another caller"),
         "{error}"
     );
-    assert!(
-        store.0.count(Method::Acquire) <= 12,
-        "{}",
-        store.0.count(Method::Acquire)
-    );
+    let acquires = store.0.count(Method::Acquire);
+    assert!(acquires <= 12, "{acquires}");
 }

@@ -108,8 +108,11 @@ async fn denied_info_and_config_cause_info_event_only() {
         "correct-horse",
         &["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"],
     );
-    let url = server.url_with("locker:correct-horse@", "");
-    assert_acquires(&manager(&url, "one").await, "job").await;
+    assert_acquires(
+        &manager(&server.url_with("locker:correct-horse@", ""), "one").await,
+        "job",
+    )
+    .await;
     let port = server.port().to_string();
     until_event(Level::INFO, "what could not be asked", |text| {
         text.contains(&port) && (text.contains("INFO") || text.contains("CONFIG"))
@@ -124,8 +127,11 @@ async fn eviction_check_works_without_config_command() {
     collector::install();
     let server = evicting_server();
     server.user("locker", "correct-horse", &["~lock:*", "&lock:*", "+@all", "-CONFIG"]);
-    let url = server.url_with("locker:correct-horse@", "");
-    assert_acquires(&manager(&url, "one").await, "job").await;
+    assert_acquires(
+        &manager(&server.url_with("locker:correct-horse@", ""), "one").await,
+        "job",
+    )
+    .await;
     until_warning("the policy", |text| mentions_eviction(text, &server)).await;
 }
 

@@ -6,14 +6,10 @@ use lock_runtime::{LockError, LockManager};
 use lock_tests::{ClusterGroup, RedisServer, SOON, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
-    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_unavailable,
-    hold_with_fast_renewal, lock_keys, manager, redis_key, start_waiter, two_managers, until_no_lock_is_left,
-    until_subscribed,
+    LONG, acquire_when_available, assert_acquires, assert_conflict, assert_release_wakes, assert_unavailable,
+    command_count, connect_error, hold_with_fast_renewal, key_on, lock_keys, manager, redis_key, two_managers,
+    until_no_lock_is_left,
 };
-
-async fn refused(url: &str) -> LockError {
-    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
-}
 
 #[tokio::test]
 async fn locks_in_many_slots_exclude_and_are_released() {
@@ -75,22 +71,6 @@ async fn keys_with_braces_map_to_standard_slots() {
 }
 
 #[tokio::test]
-async fn leases_on_all_nodes_are_renewed() {
-    let cluster = ClusterGroup::start();
-    let manager = manager(&cluster.url(), "one").await;
-    let mut guards = Vec::new();
-    for node in 0..3 {
-        for prefix in ["lock:a", "lock:b"] {
-            let key = cluster.key_on(node, prefix);
-            guards.push(hold_with_fast_renewal(&manager, key.trim_start_matches("lock:")).await);
-        }
-    }
-    for guard in &guards {
-        until_renewed(guard.lease()).await;
-    }
-}
-
-#[tokio::test]
 async fn leases_of_one_slot_are_renewed_in_one_request() {
     const LEASES: usize = 20;
     let cluster = ClusterGroup::start();
@@ -106,15 +86,7 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
             assert_eq!(node.cli(&["PEXPIRE", &redis_key(&key), "300000"]), "1");
         }
     }
-    let calls = |command: &str| -> usize {
-        let line = format!("cmdstat_{command}:calls=");
-        let of = |node: &RedisServer| -> usize {
-            let stats = node.cli(&["INFO", "commandstats"]);
-            let found = stats.lines().find_map(|each| each.strip_prefix(&line));
-            found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
-        };
-        cluster.nodes().iter().map(of).sum()
-    };
+    let calls = |command| command_count(cluster.nodes(), command);
     // No renewal is due for minutes; a new connection to a node is a reason to renew all of them.
     for node in cluster.nodes() {
         node.cli(&["CONFIG", "RESETSTAT"]);
@@ -131,7 +103,6 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
     .await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
     let (requests, renewed) = (calls("evalsha"), calls("pexpire"));
-    println!("{requests} requests renewed {renewed} times a lease");
     // Each look once more where its connection was dead, and each slot where the script was
     // unknown.
     let rechecks = tags.len() * 3;
@@ -176,8 +147,7 @@ async fn scripts_are_reloaded_after_flush() {
 async fn scripts_are_reloaded_while_another_node_hangs() {
     let mut cluster = ClusterGroup::with_replicas();
     let manager = manager(&cluster.url(), "one").await;
-    let key = cluster.key_on(0, "lock:");
-    let key = key.trim_start_matches("lock:");
+    let key = &key_on(&cluster, 0);
     assert_acquires(&manager, key).await;
     // A replica: the cluster stays well.
     cluster.pause(4);
@@ -193,18 +163,17 @@ async fn hung_node_does_not_affect_locks_on_other_nodes() {
         node.cli(&["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
     let [one, two] = two_managers(&cluster.url()).await;
-    let keys: Vec<_> = (0..3).map(|node| cluster.key_on(node, "lock:")).collect();
-    let keys: Vec<_> = keys.iter().map(|key| key.trim_start_matches("lock:")).collect();
-    let on_hung = hold_with_fast_renewal(&one, keys[0]).await;
-    let held = hold_with_fast_renewal(&one, keys[1]).await;
+    let keys = [0, 1, 2].map(|node| key_on(&cluster, node));
+    let on_hung = hold_with_fast_renewal(&one, &keys[0]).await;
+    let held = hold_with_fast_renewal(&one, &keys[1]).await;
     cluster.pause(0);
     for _ in 0..5 {
-        assert_acquires(&one, keys[2]).await;
+        assert_acquires(&one, &keys[2]).await;
     }
     until_renewed(held.lease()).await;
-    assert_conflict(&two, keys[1]).await;
-    assert_unavailable(&two, keys[0]).await;
-    assert_acquires(&one, keys[2]).await;
+    assert_conflict(&two, &keys[1]).await;
+    assert_unavailable(&two, &keys[0]).await;
+    assert_acquires(&one, &keys[2]).await;
     until_renewed(held.lease()).await;
     cluster.resume(0);
     until_renewed(on_hung.lease()).await;
@@ -214,8 +183,7 @@ async fn hung_node_does_not_affect_locks_on_other_nodes() {
 async fn cluster_with_uncovered_slots_is_unavailable() {
     let mut cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
-    let key = cluster.key_on(1, "lock:");
-    let key = key.trim_start_matches("lock:").to_owned();
+    let key = key_on(&cluster, 1);
     assert_acquires(&manager, &key).await;
     cluster.kill(2);
     eventually("the cluster is down", TIMEOUT, async || {
@@ -256,29 +224,9 @@ async fn lost_replies_leave_one_holder_and_no_key() {
 #[tokio::test]
 async fn release_wakes_waiter_on_every_node() {
     let cluster = ClusterGroup::start();
-    let [one, two] = two_managers(&cluster.url()).await;
-    let nodes: Vec<_> = cluster.nodes().iter().collect();
+    let managers = two_managers(&cluster.url()).await;
     for node in 0..3 {
-        let key = cluster.key_on(node, "lock:");
-        let key = key.trim_start_matches("lock:");
-        let guard = one.lock(key).ttl(LONG).acquire().await.unwrap();
-        let waiter = start_waiter(&two, key);
-        until_subscribed(&nodes, key, 1).await;
-        guard.release().await.unwrap();
-        drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
-    }
-}
-
-#[tokio::test]
-async fn an_operator_sees_the_holder_and_can_free_the_lock() {
-    let cluster = ClusterGroup::start();
-    let [one, two] = two_managers(&cluster.url()).await;
-    for key in ["a", "b", "c"] {
-        let _guard = one.lock(key).acquire().await.unwrap();
-        let holder = two.inspect(key).await.unwrap().expect("it is held");
-        assert_eq!(holder.owner(), "one");
-        assert!(two.force_release(key).await.unwrap());
-        assert_acquires(&two, key).await;
+        assert_release_wakes(&managers, &key_on(&cluster, node), cluster.nodes(), 1).await;
     }
 }
 
@@ -292,22 +240,15 @@ async fn connect_succeeds_while_seed_nodes_are_dead_or_hung() {
 
 #[tokio::test]
 async fn connect_errors_name_their_cause() {
-    let server = RedisServer::start();
-    let error = refused(&format!("redis+cluster://127.0.0.1:{}", server.port())).await;
+    let (standalone, closed) = (RedisServer::start(), lock_tests::server::unused_port());
+    let error = connect_error(&format!("redis+cluster://127.0.0.1:{}", standalone.port())).await;
     assert!(error.to_string().to_lowercase().contains("cluster"), "{error}");
-}
 
-#[tokio::test]
-async fn nodes_that_nobody_can_reach_are_named() {
-    let port = lock_tests::server::unused_port();
-    let error = refused(&format!("redis+cluster://127.0.0.1:{port}")).await;
+    let error = connect_error(&format!("redis+cluster://127.0.0.1:{closed}")).await;
     assert!(error.is_unavailable(), "{error:?}");
-    assert!(error.to_string().contains(&port.to_string()), "{error}");
-}
+    assert!(error.to_string().contains(&closed.to_string()), "{error}");
 
-#[tokio::test]
-async fn a_cluster_has_no_database_but_the_first() {
-    let error = refused("redis+cluster://127.0.0.1:7000/2").await;
+    let error = connect_error("redis+cluster://127.0.0.1:7000/2").await;
     assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
     assert!(error.to_string().contains("database"), "{error}");
 }

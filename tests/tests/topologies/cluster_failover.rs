@@ -4,7 +4,7 @@ use lock_tests::{ClusterGroup, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
     CALL_LIMIT, acquire_when_available, assert_acquires, assert_conflict, assert_conflict_when_available,
-    assert_not_granted, hold_with_fast_renewal, two_managers,
+    assert_not_granted, hold_with_fast_renewal, key_on, two_managers,
 };
 
 const LOCK: &str = "lock:job";
@@ -72,8 +72,7 @@ async fn replicated_lease_survives_manual_failover() {
 async fn leases_on_other_masters_are_renewed_during_failover() {
     let mut cluster = ClusterGroup::with_replicas();
     let [one, two] = two_managers(&cluster.url()).await;
-    let key = cluster.key_on(1, "lock:");
-    let key = key.trim_start_matches("lock:").to_owned();
+    let key = key_on(&cluster, 1);
     let guard = hold_with_fast_renewal(&one, &key).await;
     let slot = cluster.slot_of(&cluster.key_on(0, ""));
     cluster.kill(0);

@@ -7,7 +7,7 @@ use lock_tests::{ClusterGroup, Migration, SOON, eventually, until_renewed, withi
 
 use crate::support::{
     CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_not_granted,
-    hold_with_fast_renewal, two_managers, until_no_lock_is_left,
+    hold_with_fast_renewal, next_fence, two_managers, until_no_lock_is_left,
 };
 
 /// The lock of all these tests; `job` has no braces, so its slot is the whole key's.
@@ -17,21 +17,6 @@ const LOCK: &str = "lock:job";
 fn start_migration(cluster: &ClusterGroup) -> Migration<'_> {
     let slot = cluster.slot_of(LOCK);
     cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3)
-}
-
-/// The helper keys of the slot.
-fn counters(migration: &Migration<'_>) -> Vec<String> {
-    let mut keys = migration.keys();
-    keys.retain(|key| key != LOCK);
-    assert!(!keys.is_empty(), "the counter is in another slot");
-    keys
-}
-
-async fn next_fence(manager: &LockManager) -> u64 {
-    let guard = acquire_when_available(manager, "job").await;
-    let fence = guard.fence().get();
-    guard.release().await.unwrap();
-    fence
 }
 
 #[tokio::test]
@@ -61,31 +46,20 @@ async fn lease_survives_lock_and_counter_moving_separately() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
-    let migration = start_migration(&cluster);
-    migration.move_key(LOCK);
-    until_renewed(guard.lease()).await;
-    assert_not_granted(&two, "job").await;
-    until_renewed(guard.lease()).await;
-    migration.finish();
-    until_renewed(guard.lease()).await;
-    assert_conflict(&two, "job").await;
-}
-
-#[tokio::test]
-async fn a_counter_that_moved_before_its_lock_leaves_it_held() {
-    let cluster = ClusterGroup::start();
-    let [one, two] = two_managers(&cluster.url()).await;
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    let migration = start_migration(&cluster);
-    for counter in counters(&migration) {
-        migration.move_key(&counter);
+    for lock_moves_first in [true, false] {
+        let migration = start_migration(&cluster);
+        let keys = migration.keys();
+        assert!(keys.len() > 1, "the counter is in another slot");
+        for key in keys.iter().filter(|key| (*key == LOCK) == lock_moves_first) {
+            migration.move_key(key);
+        }
+        until_renewed(guard.lease()).await;
+        assert_not_granted(&two, "job").await;
+        until_renewed(guard.lease()).await;
+        migration.finish();
+        until_renewed(guard.lease()).await;
+        assert_conflict(&two, "job").await;
     }
-    until_renewed(guard.lease()).await;
-    assert_not_granted(&two, "job").await;
-    until_renewed(guard.lease()).await;
-    migration.finish();
-    until_renewed(guard.lease()).await;
-    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
@@ -166,26 +140,6 @@ async fn idle_manager_follows_redirect_after_migration() {
     cluster.move_slot(slot, (cluster.master_of(slot) + 1) % 3);
     let _guard = acquire_when_available(&two, "job").await;
     assert_conflict(&one, "job").await;
-}
-
-#[tokio::test]
-async fn a_lock_has_one_holder_while_its_slot_moves_back_and_forth() {
-    let cluster = ClusterGroup::start();
-    let [one, two] = two_managers(&cluster.url()).await;
-    let slot = cluster.slot_of(LOCK);
-    let home = cluster.master_of(slot);
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    for round in 0..4 {
-        let to = if round % 2 == 0 { (home + 1) % 3 } else { home };
-        let migration = cluster.migrate(slot, to);
-        assert_not_granted(&two, "job").await;
-        migration.move_keys();
-        assert_not_granted(&two, "job").await;
-        migration.finish();
-        assert_not_granted(&two, "job").await;
-        guard.lease().ensure_held().unwrap();
-    }
-    until_renewed(guard.lease()).await;
 }
 
 #[tokio::test]

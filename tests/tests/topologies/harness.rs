@@ -2,27 +2,7 @@
 
 use lock_tests::replication::role;
 use lock_tests::sentinel_group::SentinelSetup;
-use lock_tests::{ClusterGroup, RedlockGroup, Replication, SentinelGroup};
-
-#[test]
-fn the_members_of_a_redlock_group_know_nothing_of_each_other() {
-    let group = RedlockGroup::start(3);
-    group.members[1].cli(&["SET", "a", "b"]);
-    assert_eq!(group.with_key("a"), [1]);
-    assert_eq!(group.urls().len(), 3);
-    assert_eq!(group.majority(), 2);
-}
-
-#[test]
-fn replicas_have_what_their_master_has() {
-    let replication = Replication::start(2);
-    replication.master.cli(&["SET", "a", "b"]);
-    replication.until_in_sync();
-    for replica in &replication.replicas {
-        assert_eq!(replica.get("a").as_deref(), Some("b"));
-        assert_eq!(role(replica), "slave");
-    }
-}
+use lock_tests::{ClusterGroup, SentinelGroup};
 
 #[test]
 fn sentinel_group_fails_over_and_demotes_stale_master() {

@@ -9,6 +9,8 @@ use lock_tests::{
     Fixture, Proxy, Remote, TIMEOUT, Topology, at_rate, each_topology, poll_until, until_waited_for, within,
 };
 
+use crate::support::LONG;
+
 const RTT: Duration = Duration::from_millis(40);
 
 /// Uses enough keys to reach every node of a cluster.
@@ -44,13 +46,8 @@ async fn sentinel_failover_keeps_simulated_latency() {
 async fn thousand_calls_for_separate_keys_all_succeed() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, RTT).await;
-        let call = |order| {
-            fixture
-                .manager()
-                .lock(format!("order:{order}"))
-                .wait(TIMEOUT)
-                .run(async {})
-        };
+        let locks = fixture.manager();
+        let call = |order| locks.lock(format!("order:{order}")).wait(TIMEOUT).run(async {});
         let calls = at_rate(200, 1_000, call).await;
         let failed: Vec<_> = calls.iter().filter(|call| call.output.is_err()).collect();
         assert!(failed.is_empty(), "{topology:?}: {failed:?}");
@@ -61,19 +58,10 @@ async fn thousand_calls_for_separate_keys_all_succeed() {
 async fn call_acquires_two_hundred_keys_in_cluster() {
     let fixture = Fixture::remote(Topology::Cluster, 2 * RTT).await;
     let keys = || (0..200).map(|seat| format!("seat:{seat}"));
-    let guard = fixture
-        .manager()
-        .lock_all(keys())
-        .wait(TIMEOUT)
-        .acquire()
-        .await
-        .unwrap();
-    let error = fixture
-        .another_manager()
-        .lock_all(["free", "seat:199"])
-        .acquire()
-        .await
-        .unwrap_err();
+    let request = fixture.manager().lock_all(keys()).ttl(LONG).wait(TIMEOUT);
+    let guard = request.acquire().await.unwrap();
+    let overlapping = fixture.another_manager().lock_all(["free", "seat:199"]);
+    let error = overlapping.acquire().await.unwrap_err();
     assert!(error.is_conflict(), "{error}");
     assert_eq!(error.key().unwrap().as_str(), "seat:199");
     let fence = guard.lease().fence();

@@ -3,7 +3,7 @@
 use lock_runtime::{Holder, LockManager};
 use lock_tests::{ClusterGroup, RedlockGroup, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{manager, two_managers};
+use crate::support::{assert_acquires, manager, sharded_server, two_managers, until_lock_is_on};
 
 async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
     let (mut listed, mut found) = (locks.holders(prefix), Vec::new());
@@ -15,7 +15,7 @@ async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
 }
 
 /// Two processes want a lock that a third one has. One request tells an operator who has no key.
-async fn an_operator_finds_holder_and_waiters(url: &str) {
+async fn assert_lists_holder_and_waiters(url: &str) {
     let [one, two] = two_managers(url).await;
     let (three, operator) = (manager(url, "three").await, manager(url, "operator").await);
     let guard = one.lock("order:42").name("ship").acquire().await.unwrap();
@@ -31,11 +31,7 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
             (holder.key().as_str(), holder.owner(), holder.function()),
             ("order:42", "one", "ship")
         );
-        assert!(
-            holder
-                .since()
-                .is_some_and(|since| since.elapsed().is_ok_and(|age| age < TIMEOUT))
-        );
+        assert!(holder.since().unwrap().elapsed().unwrap() < TIMEOUT);
         holder.waiters() == 2
     })
     .await;
@@ -47,20 +43,25 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
 
 #[tokio::test]
 async fn operator_sees_holder_and_waiters_on_every_topology() {
-    let group = SentinelGroup::start();
-    an_operator_finds_holder_and_waiters(&group.url()).await;
+    let (sentinels, cluster, redlock) = (SentinelGroup::start(), ClusterGroup::start(), RedlockGroup::start(3));
+    for url in [sentinels.url(), cluster.url(), redlock.url()] {
+        assert_lists_holder_and_waiters(&url).await;
+    }
 }
 
 #[tokio::test]
 async fn operator_inspects_and_force_releases_on_every_topology() {
-    let cluster = ClusterGroup::start();
-    an_operator_finds_holder_and_waiters(&cluster.url()).await;
-}
-
-#[tokio::test]
-async fn an_operator_finds_holder_and_waiters_on_redlock_servers() {
-    let group = RedlockGroup::start(3);
-    an_operator_finds_holder_and_waiters(&group.url()).await;
+    let (sharded, cluster, redlock) = (sharded_server(), ClusterGroup::start(), RedlockGroup::start(3));
+    for url in [sharded.url(), cluster.url(), redlock.url()] {
+        let [one, two] = two_managers(&url).await;
+        for key in ["a", "b", "c"] {
+            let _guard = one.lock(key).acquire().await.unwrap();
+            assert_eq!(two.inspect(key).await.unwrap().expect(&url).owner(), "one");
+            assert!(two.force_release(key).await.unwrap(), "{url}");
+            assert!(two.inspect(key).await.unwrap().is_none(), "{url}");
+            assert_acquires(&two, key).await;
+        }
+    }
 }
 
 #[tokio::test]
@@ -85,10 +86,8 @@ async fn redlock_holders_needs_majority_and_ignores_minority_keys() {
     let locks = manager(&group.url(), "one").await;
     let _guard = locks.lock("job").acquire().await.unwrap();
     group.members[1].cli(&["SET", "lock:minority", "x", "PX", "60000"]);
-    eventually("every member has the lock", TIMEOUT, async || {
-        group.with_key("lock:job").len() == 3
-    })
-    .await;
+    until_lock_is_on(&group, &[0, 1, 2]).await;
+    assert!(locks.inspect("minority").await.unwrap().is_none());
     for away in [false, true] {
         if away {
             group.members[0].kill();

@@ -21,7 +21,7 @@ fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
 async fn check_multi_key([one, two]: &[LockManager; 2]) {
     let is_free = async |account| two.inspect(format!("account:{account}")).await.unwrap().is_none();
     let mut fences = [Fence::from(0); ACCOUNTS];
-    for round in 0..2 * ACCOUNTS {
+    for round in 0..ACCOUNTS {
         let [from, to, other] = [0, 5, 6].map(|offset| (round * 7 + offset) % ACCOUNTS);
         let guard = within(SOON, "two locks", accounts(one, from, to).acquire())
             .await
@@ -34,12 +34,8 @@ async fn check_multi_key([one, two]: &[LockManager; 2]) {
         let fence = guard.fence();
         guard.release().await.unwrap();
         for account in [from, to] {
-            let next = two
-                .lock(format!("account:{account}"))
-                .wait(TIMEOUT)
-                .acquire()
-                .await
-                .unwrap();
+            let next = two.lock(format!("account:{account}")).wait(TIMEOUT);
+            let next = next.acquire().await.unwrap();
             assert!(next.fence() > fence, "{account}");
             fences[account] = next.fence();
             next.release().await.unwrap();

@@ -7,7 +7,7 @@ use lock_runtime::{Fence, LockManager, LockRequest};
 use lock_tests::{ClusterGroup, Proxy, RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
-use crate::support::{manager, redis_key};
+use crate::support::{manager, redis_key, two_managers};
 
 /// Far ahead of all clocks, in ms since 1970, so that only the counters decide.
 const FUTURE: u64 = 4_000_000_000_000;
@@ -170,10 +170,7 @@ async fn redlock_retry_does_not_conflict_with_own_failed_attempt() {
 #[tokio::test]
 async fn cluster_lost_key_is_not_held_with_other_slots_fence() {
     let mut cluster = ClusterGroup::start();
-    let (one, two) = (
-        manager(&cluster.url(), "one").await,
-        manager(&cluster.url(), "two").await,
-    );
+    let [one, two] = two_managers(&cluster.url()).await;
     let mut nodes = [0, 1];
     let key_on = |node| cluster.key_on(node, &redis_key("account:"));
     nodes.sort_by_key(|node| cluster.slot_of(&key_on(*node)));

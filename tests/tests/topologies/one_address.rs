@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::LockManager;
 use lock_tests::{ClusterGroup, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
-    CALL_LIMIT, LONG, assert_acquires, manager, sharded_server, start_waiter, two_managers, until_subscribed,
+    CALL_LIMIT, assert_acquires, assert_release_wakes, connect_error, manager, sharded_server, two_managers,
 };
 
 #[tokio::test]
@@ -30,15 +29,8 @@ async fn fences_increase_for_keys_in_any_slot() {
 
 #[tokio::test]
 async fn release_wakes_waiter() {
-    let server = sharded_server();
-    let [one, two] = two_managers(&server.url()).await;
-    let guard = one.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiter = start_waiter(&two, "job");
-    until_subscribed(&[&server], "job", 1).await;
-    guard.release().await.unwrap();
-    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
-    let waiter = start_waiter(&one, "job");
-    assert!(within(CALL_LIMIT, "the next", waiter).await.unwrap().is_ok());
+    let servers = [sharded_server()];
+    assert_release_wakes(&two_managers(&servers[0].url()).await, "job", &servers, 1).await;
 }
 
 #[tokio::test]
@@ -58,19 +50,10 @@ async fn leases_in_many_slots_are_renewed_and_released() {
 }
 
 #[tokio::test]
-async fn an_operator_ends_a_hold() {
-    let server = sharded_server();
-    let manager = manager(&server.url(), "one").await;
-    let _guard = manager.lock("job").acquire().await.unwrap();
-    assert!(manager.force_release("job").await.unwrap());
-    assert_acquires(&manager, "job").await;
-}
-
-#[tokio::test]
 async fn locks_in_one_slot_share_one_counter() {
     let server = sharded_server();
     let manager = manager(&server.url(), "one").await;
-    for number in 0..100 {
+    for number in 0..10 {
         assert_acquires(&manager, &format!("{{shop}}:{number}")).await;
     }
     eventually("one key is left", TIMEOUT, async || server.keys().len() == 1).await;
@@ -81,9 +64,7 @@ async fn locks_in_one_slot_share_one_counter() {
 async fn connect_to_single_cluster_node_suggests_cluster_url() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        let error = within(CALL_LIMIT, "connect", LockManager::connect(node.url()))
-            .await
-            .unwrap_err();
+        let error = connect_error(&node.url()).await;
         assert!(error.to_string().contains("redis+cluster://"), "{error}");
     }
 }

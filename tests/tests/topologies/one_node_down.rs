@@ -7,7 +7,9 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::Traces;
 use lock_tests::{ClusterGroup, Proxy, RedlockGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LONG, acquire_when_available, assert_acquires, manager, redis_key};
+use crate::support::{
+    LONG, acquire_when_available, assert_acquires, manager, redis_key, until_lock_is_on, warm_manager,
+};
 
 #[distributed_lock(key = "sweep:<round>", on_conflict = "skip", manager = locks)]
 async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError> {
@@ -43,23 +45,17 @@ async fn renewal_restores_key_on_slowest_server() {
     let group = RedlockGroup::behind_proxies(3);
     group.proxy(1).set_rtt(Duration::from_millis(50));
     let locks = manager(&group.url(), "one").await;
-    let _guard = locks
-        .lock("job")
-        .renew_every(Duration::from_millis(200))
-        .acquire()
-        .await
-        .unwrap();
-    let is_everywhere = async || group.with_key("lock:job").len() == 3;
-    eventually("all votes", TIMEOUT, is_everywhere).await;
+    let request = locks.lock("job").renew_every(Duration::from_millis(200));
+    let _guard = request.acquire().await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2]).await;
     group.members[1].cli(&["DEL", "lock:job"]);
-    eventually("the key is restored", TIMEOUT, is_everywhere).await;
+    until_lock_is_on(&group, &[0, 1, 2]).await;
 }
 
 #[tokio::test]
 async fn split_vote_does_not_wait_for_known_hung_server() {
     let (group, traces) = (RedlockGroup::behind_proxies(3), Traces::of_process());
-    let locks = manager(&group.url(), "one").await;
-    acquire_when_available(&locks, "warm-up").await.release().await.unwrap();
+    let locks = warm_manager(&group).await;
     group.proxy(2).freeze();
     let hanging = format!("127.0.0.1:{}", group.proxy(2).port());
     eventually("the warning", TIMEOUT, async || {
@@ -69,12 +65,8 @@ async fn split_vote_does_not_wait_for_known_hung_server() {
     .await;
     group.members[1].cli(&["SET", "lock:job", "a rival"]);
     let before = group.proxy(0).requests_with("lock:job");
-    let error = locks
-        .lock("job")
-        .wait(Duration::from_secs(3))
-        .acquire()
-        .await
-        .unwrap_err();
+    let request = locks.lock("job").wait(Duration::from_secs(3));
+    let error = request.acquire().await.unwrap_err();
     assert!(
         error.to_string().contains("no caller has the lock on a majority"),
         "{error}"
@@ -103,12 +95,8 @@ async fn dead_or_hung_node_costs_no_lease_on_other_nodes() {
             |guard: &&lock_runtime::LockGuard| on_third.contains(&redis_key(guard.lease().key().as_str()));
         let (affected, healthy): (Vec<_>, Vec<_>) = guards.iter().partition(is_affected);
         assert!(affected.len() > 10 && healthy.len() > 40);
-        within(
-            TIMEOUT,
-            "the losses",
-            join_all(affected.iter().map(|guard| guard.lease().lost())),
-        )
-        .await;
+        let losses = affected.iter().map(|guard| guard.lease().lost());
+        within(TIMEOUT, "the losses", join_all(losses)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(healthy.iter().all(|guard| guard.lease().is_held()), "hangs: {hangs}");
     };

@@ -28,7 +28,7 @@ fn create_user(server: &RedisServer, commands: &[&str]) {
 }
 
 /// All that a manager does: acquire, renew, wait, be woken, release.
-async fn assert_lifecycle_at(url: &str, servers: &[&RedisServer]) {
+async fn assert_lifecycle_at(url: &str, servers: &[RedisServer]) {
     let connect = async || {
         let builder = LockManager::builder().url(url).default_ttl(LONG);
         within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
@@ -36,7 +36,7 @@ async fn assert_lifecycle_at(url: &str, servers: &[&RedisServer]) {
     assert_lifecycle(connect().await, connect().await, servers).await;
 }
 
-async fn assert_lifecycle(one: LockManager, two: LockManager, servers: &[&RedisServer]) {
+async fn assert_lifecycle(one: LockManager, two: LockManager, servers: &[RedisServer]) {
     let request = one.lock("job").renew_every(Duration::from_millis(200));
     let guard = request.acquire().await.unwrap();
     until_renewed(guard.lease()).await;
@@ -67,7 +67,7 @@ fn assert_nothing_denied(server: &RedisServer) {
 async fn single_server_needs_only_listed_commands() {
     let server = RedisServer::start();
     create_user(&server, &[]);
-    assert_lifecycle_at(&server.url_with(CREDENTIALS, ""), &[&server]).await;
+    assert_lifecycle_at(&server.url_with(CREDENTIALS, ""), std::slice::from_ref(&server)).await;
     assert_nothing_denied(&server);
 }
 
@@ -104,13 +104,8 @@ async fn first_error(url: &str) -> Option<LockError> {
 #[tokio::test]
 async fn denied_keys_cause_permission_error() {
     let server = RedisServer::start();
-    let mut rules: Vec<_> = LOCKS
-        .iter()
-        .chain(&WAKE_UPS)
-        .map(|command| format!("+{command}"))
-        .collect();
-    rules.push("~other:*".to_owned());
-    server.user(USER, "correct-horse", &rules);
+    create_user(&server, &[]);
+    server.cli(&["ACL", "SETUSER", USER, "resetkeys", "~other:*"]);
     let url = server.url_with(CREDENTIALS, "");
     let error = match within(CALL_LIMIT, "connect", LockManager::connect(&url)).await {
         Err(error) => error,
@@ -130,7 +125,7 @@ async fn min_replicas_needs_wait_command() {
         within(CALL_LIMIT, "connect", builder.connect()).await
     };
     let (one, two) = (connect(&["WAIT"]).await.unwrap(), connect(&["WAIT"]).await.unwrap());
-    assert_lifecycle(one, two, &[&replication.master]).await;
+    assert_lifecycle(one, two, std::slice::from_ref(&replication.master)).await;
     assert_nothing_denied(&replication.master);
     let error = match connect(&[]).await {
         Err(error) => error,
@@ -148,7 +143,7 @@ async fn sentinel_master_needs_role_command() {
         create_user(server, &["ROLE"]);
     }
     let url = group.url_with(CREDENTIALS, "/mymaster");
-    assert_lifecycle_at(&url, &[&group.servers[0]]).await;
+    assert_lifecycle_at(&url, std::slice::from_ref(&group.servers[0])).await;
     assert_nothing_denied(&group.servers[0]);
 }
 
@@ -158,9 +153,8 @@ async fn cluster_needs_cluster_slots_and_asking() {
     for node in cluster.nodes() {
         create_user(node, &["CLUSTER|SLOTS", "ASKING"]);
     }
-    let nodes: Vec<_> = cluster.nodes().iter().collect();
-    assert_lifecycle_at(&cluster.url_with(CREDENTIALS, ""), &nodes).await;
-    for node in nodes {
+    assert_lifecycle_at(&cluster.url_with(CREDENTIALS, ""), cluster.nodes()).await;
+    for node in cluster.nodes() {
         assert_nothing_denied(node);
     }
 }
@@ -185,9 +179,8 @@ async fn redlock_needs_info_and_pubsub_numsub() {
         create_user(member, &["INFO", "PUBSUB|NUMSUB"]);
     }
     let url = group.url().replace("redlock://", &format!("redlock://{CREDENTIALS}"));
-    let members: Vec<_> = group.members.iter().collect();
-    assert_lifecycle_at(&url, &members).await;
-    for member in members {
+    assert_lifecycle_at(&url, &group.members).await;
+    for member in &group.members {
         assert_nothing_denied(member);
     }
 }

@@ -5,11 +5,10 @@ use std::io::{BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
-use lock_runtime::LockManager;
-use lock_tests::{RedisServer, within};
+use lock_tests::RedisServer;
 use redis::{Parser, Value};
 
-use crate::support::{CALL_LIMIT, assert_acquires, manager};
+use crate::support::{assert_acquires, connect_error, manager};
 
 /// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It
 /// closes the connection at the `unknown` commands, as twemproxy does.
@@ -62,13 +61,6 @@ fn encode(reply: &Value) -> String {
     }
 }
 
-async fn refusal(url: String) -> String {
-    within(CALL_LIMIT, "connect", LockManager::connect(url))
-        .await
-        .unwrap_err()
-        .to_string()
-}
-
 #[tokio::test]
 async fn proxy_to_one_server_works_and_leaves_no_probe_key() {
     let servers = [RedisServer::start()];
@@ -80,7 +72,7 @@ async fn proxy_to_one_server_works_and_leaves_no_probe_key() {
 #[tokio::test]
 async fn proxy_that_shards_without_crossslot_is_rejected() {
     let servers = [(); 3].map(|()| RedisServer::start());
-    let text = refusal(routing(&servers, &[])).await;
+    let text = connect_error(&routing(&servers, &[])).await.to_string();
     assert!(text.contains("spreads keys over several servers"), "{text}");
     assert!(servers.iter().all(|server| server.keys().is_empty()));
 }
@@ -88,6 +80,8 @@ async fn proxy_that_shards_without_crossslot_is_rejected() {
 #[tokio::test]
 async fn proxy_that_disconnects_on_unknown_commands_is_rejected() {
     let servers = [RedisServer::start()];
-    let text = refusal(routing(&servers, &["HELLO", "INFO", "TIME", "XADD"])).await;
+    let text = connect_error(&routing(&servers, &["HELLO", "INFO", "TIME", "XADD"]))
+        .await
+        .to_string();
     assert!(text.contains("twemproxy"), "{text}");
 }

@@ -2,37 +2,24 @@
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LONG, manager, until_subscribed};
+use crate::support::{LONG, command_count, two_managers, until_subscribed};
 
 /// The longest pause between two looks by default, half a second, and room for a loaded machine.
 const RECHECK: Duration = Duration::from_secs(3);
 
-/// How many scripts these servers were asked to run.
-fn scripts(servers: &[&RedisServer]) -> usize {
-    let calls = |server: &&RedisServer| -> usize {
-        let stats = server.cli(&["INFO", "commandstats"]);
-        let found = stats
-            .lines()
-            .find_map(|line| line.strip_prefix("cmdstat_evalsha:calls="));
-        found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
-    };
-    servers.iter().map(calls).sum()
-}
-
 /// The lock is deleted where it is, of which nobody tells those who wait for it.
-async fn is_found_free(url: &str, servers: &[&RedisServer], listeners: usize) {
-    let [one, two]: [LockManager; 2] = [manager(url, "one").await, manager(url, "two").await];
+async fn assert_poll_finds_free_lock(url: &str, servers: &[RedisServer], listeners: usize) {
+    let [one, two] = two_managers(url).await;
     // Renewed so seldom that its holder says nothing about it either.
     let _holder = one.lock("job").ttl(LONG).acquire().await.unwrap();
     let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
     until_subscribed(servers, "job", listeners).await;
     // By itself, long after the last subscription was a reason to look.
-    let (before, rechecks) = (scripts(servers), 8 * listeners);
+    let (before, rechecks) = (command_count(servers, "evalsha"), 8 * listeners);
     eventually("it looks again and again", TIMEOUT, async || {
-        scripts(servers) >= before + rechecks
+        command_count(servers, "evalsha") >= before + rechecks
     })
     .await;
     for server in servers {
@@ -46,20 +33,17 @@ async fn is_found_free(url: &str, servers: &[&RedisServer], listeners: usize) {
 #[tokio::test]
 async fn poll_finds_silently_deleted_lock_on_sentinel() {
     let group = SentinelGroup::start();
-    let servers: Vec<_> = group.servers.iter().collect();
-    is_found_free(&group.url(), &servers, 1).await;
+    assert_poll_finds_free_lock(&group.url(), &group.servers, 1).await;
 }
 
 #[tokio::test]
 async fn poll_finds_silently_deleted_lock_on_cluster() {
     let cluster = ClusterGroup::start();
-    let nodes: Vec<_> = cluster.nodes().iter().collect();
-    is_found_free(&cluster.url(), &nodes, 1).await;
+    assert_poll_finds_free_lock(&cluster.url(), cluster.nodes(), 1).await;
 }
 
 #[tokio::test]
 async fn poll_finds_silently_deleted_lock_on_redlock() {
     let group = RedlockGroup::start(3);
-    let members: Vec<_> = group.members.iter().collect();
-    is_found_free(&group.url(), &members, 3).await;
+    assert_poll_finds_free_lock(&group.url(), &group.members, 3).await;
 }

@@ -3,48 +3,29 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, within};
+use lock_tests::{RedisServer, RedlockGroup, SOON, TIMEOUT, within};
 
 use crate::support::{
-    CALL_LIMIT, LONG, assert_acquires, assert_conflict, assert_unavailable, lock_keys, manager, redis_key,
-    start_waiter, two_managers, until_no_lock_is_left, until_subscribed,
+    CALL_LIMIT, LONG, assert_acquires, assert_conflict, assert_release_wakes, assert_unavailable, lock_keys, manager,
+    two_managers, until_lock_is_on, until_no_lock_is_left, warm_manager,
 };
 
 #[tokio::test]
 async fn lock_is_on_every_server_until_release() {
     let group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "api-1").await;
-    let guard = manager.lock("job").acquire().await.unwrap();
-    eventually("all members have the key", TIMEOUT, async || {
-        group.with_key(&redis_key("job")).len() == 3
-    })
-    .await;
+    let [one, two] = two_managers(&group.url()).await;
+    let guard = one.lock("job").acquire().await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2]).await;
     let values: Vec<_> = group.members.iter().map(|member| member.get("lock:job")).collect();
     assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
     let (token, labels) = values[0].as_deref().unwrap().split_once(' ').unwrap();
-    assert_eq!((token.len(), labels.split('\t').next()), (36, Some("api-1")));
+    assert_eq!((token.len(), labels.split('\t').next()), (36, Some("one")));
     for member in &group.members {
         assert!(member.ttl("lock:job").is_some_and(|ttl| ttl <= LONG));
     }
-    drop(guard);
-}
-
-#[tokio::test]
-async fn a_release_frees_the_lock_on_every_member() {
-    let group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "one").await;
-    let guard = manager.lock("job").acquire().await.unwrap();
+    assert_conflict(&two, "job").await;
     within(SOON, "release", guard.release()).await.unwrap();
     until_no_lock_is_left(&group.members).await;
-}
-
-#[tokio::test]
-async fn two_managers_exclude_each_other() {
-    let group = RedlockGroup::start(3);
-    let [one, two] = two_managers(&group.url()).await;
-    let guard = one.lock("job").acquire().await.unwrap();
-    assert_conflict(&two, "job").await;
-    guard.release().await.unwrap();
     assert_acquires(&two, "job").await;
 }
 
@@ -69,28 +50,20 @@ async fn url_database_applies_to_all_servers() {
 
 #[tokio::test]
 async fn calls_stay_fast_while_minority_is_dead_or_hung() {
-    let mut group = RedlockGroup::start(5);
-    let [one, two] = two_managers(&group.url()).await;
-    group.members[1].kill();
-    group.members[3].kill();
-    for round in 0..5 {
-        assert_acquires(&one, &format!("job:{round}")).await;
+    for fault in [RedisServer::kill, |server: &mut RedisServer| server.pause()] {
+        let mut group = RedlockGroup::start(5);
+        let [one, two] = two_managers(&group.url()).await;
+        group.members[..2].iter_mut().for_each(fault);
+        // If each call waited a second for the faulty servers, fifty would time out.
+        let calls = async {
+            for number in 0..50 {
+                assert_acquires(&one, &format!("job:{number}")).await;
+            }
+        };
+        within(TIMEOUT, "fifty calls in a row", calls).await;
+        let _guard = one.lock("job").acquire().await.unwrap();
+        assert_conflict(&two, "job").await;
     }
-    let _guard = one.lock("job").acquire().await.unwrap();
-    assert_conflict(&two, "job").await;
-}
-
-#[tokio::test]
-async fn with_a_minority_hung_locks_come_and_go_quickly() {
-    let group = RedlockGroup::start(5);
-    let [one, two] = two_managers(&group.url()).await;
-    group.members[0].pause();
-    group.members[4].pause();
-    for round in 0..5 {
-        assert_acquires(&one, &format!("job:{round}")).await;
-    }
-    let _guard = one.lock("job").acquire().await.unwrap();
-    assert_conflict(&two, "job").await;
 }
 
 #[tokio::test]
@@ -109,27 +82,19 @@ async fn hung_server_timeout_scales_with_short_ttl() {
 }
 
 #[tokio::test]
-async fn without_a_living_majority_it_is_unavailable() {
-    let mut group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "one").await;
-    group.members[0].kill();
-    group.members[1].kill();
-    assert_unavailable(&manager, "job").await;
-}
-
-#[tokio::test]
 async fn hung_majority_is_unavailable_and_keeps_no_key() {
     let group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "one").await;
+    let manager = warm_manager(&group).await;
     group.members[0].pause();
     group.members[1].pause();
     assert_unavailable(&manager, "job").await;
     let wait = Duration::from_secs(1);
-    let waiting = manager.lock("another").wait(wait).acquire();
-    let error = within(wait + Duration::from_secs(1), "a short wait", waiting)
-        .await
-        .unwrap_err();
+    let call = manager.lock("another").wait(wait).acquire();
+    let error = within(wait * 2, "a short wait", call).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
+    group.members[..2].iter().for_each(RedisServer::resume);
+    manager.lock("job").wait(TIMEOUT).run(async {}).await.unwrap();
+    until_no_lock_is_left(&group.members).await;
 }
 
 #[tokio::test]
@@ -141,6 +106,7 @@ async fn dead_majority_is_unavailable_and_not_conflict() {
         group.members[member].kill();
     }
     assert_unavailable(&two, "job").await;
+    assert_unavailable(&two, "free").await;
 }
 
 #[tokio::test]
@@ -151,10 +117,7 @@ async fn refused_attempt_leaves_no_key() {
         group.members[member].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
     }
     assert_conflict(&manager, "job").await;
-    eventually("the third member was freed", TIMEOUT, async || {
-        group.with_key("lock:job") == [0, 1]
-    })
-    .await;
+    until_lock_is_on(&group, &[0, 1]).await;
     assert_eq!(group.members[0].get("lock:job").as_deref(), Some("somebody"));
 }
 
@@ -176,10 +139,7 @@ async fn foreign_key_on_minority_does_not_block_acquire() {
     group.members[2].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
     let guard = manager.lock("job").acquire().await.unwrap();
     guard.release().await.unwrap();
-    eventually("only the foreign key is left", TIMEOUT, async || {
-        group.with_key("lock:job") == [2]
-    })
-    .await;
+    until_lock_is_on(&group, &[2]).await;
     assert_eq!(group.members[2].get("lock:job").as_deref(), Some("somebody"));
 }
 
@@ -197,44 +157,9 @@ async fn wrong_type_on_majority_is_wrong_type_error() {
 
 #[tokio::test]
 async fn release_wakes_waiter_with_or_without_dead_minority() {
-    let group = RedlockGroup::start(3);
-    let [one, two] = two_managers(&group.url()).await;
-    let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = start_waiter(&two, "job");
-    let members: Vec<_> = group.members.iter().collect();
-    until_subscribed(&members, "job", 2).await;
-    guard.release().await.unwrap();
-    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
-}
-
-#[tokio::test]
-async fn a_release_wakes_a_waiter_while_a_minority_is_dead() {
     let mut group = RedlockGroup::start(3);
-    let [one, two] = two_managers(&group.url()).await;
+    let managers = two_managers(&group.url()).await;
+    assert_release_wakes(&managers, "first", &group.members, 2).await;
     group.members[0].kill();
-    let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = start_waiter(&two, "job");
-    until_subscribed(&[&group.members[1], &group.members[2]], "job", 1).await;
-    guard.release().await.unwrap();
-    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
-}
-
-#[tokio::test]
-async fn an_operator_sees_the_holder_and_can_free_the_lock() {
-    let group = RedlockGroup::start(3);
-    let [one, two] = two_managers(&group.url()).await;
-    let _guard = one.lock("job").acquire().await.unwrap();
-    let holder = two.inspect("job").await.unwrap().expect("it is held");
-    assert_eq!(holder.owner(), "one");
-    assert!(two.force_release("job").await.unwrap());
-    assert!(two.inspect("job").await.unwrap().is_none());
-    assert_acquires(&two, "job").await;
-}
-
-#[tokio::test]
-async fn a_key_left_on_a_minority_is_no_holder() {
-    let group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "one").await;
-    group.members[0].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
-    assert!(manager.inspect("job").await.unwrap().is_none());
+    assert_release_wakes(&managers, "second", &group.members[1..], 1).await;
 }

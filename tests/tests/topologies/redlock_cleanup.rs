@@ -5,33 +5,22 @@ use std::time::Duration;
 use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within};
 use tokio::runtime::Builder;
 
-use crate::redlock_fan_out::connect;
-use crate::support::{LONG, until_no_lock_is_left};
+use crate::support::{
+    LONG, assert_acquires, hold_with_fast_renewal, until_lock_is_on, until_no_lock_is_left, warm_manager,
+};
 
 #[tokio::test]
 async fn unreachable_server_delays_no_call_and_keeps_no_key() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = connect(&group).await;
+    let manager = warm_manager(&group).await;
     group.proxy(1).refuse(true);
     group.proxy(1).cut();
     for number in 0..100 {
-        let guard = within(
-            SOON,
-            "acquire",
-            manager.lock(format!("job:{number}")).ttl(LONG).acquire(),
-        )
-        .await;
-        within(SOON, "release", guard.unwrap().release()).await.unwrap();
+        assert_acquires(&manager, &format!("job:{number}")).await;
     }
     group.proxy(1).refuse(false);
-    // Renewed often, so that it is noticed soon who does not have the key.
-    let often = Duration::from_millis(100);
-    let request = manager.lock("another").ttl(LONG).renew_every(often);
-    let guard = request.acquire().await.unwrap();
-    eventually("every member has it", TIMEOUT, async || {
-        group.with_key("lock:another").len() == 3
-    })
-    .await;
+    let guard = hold_with_fast_renewal(&manager, "job").await;
+    until_lock_is_on(&group, &[0, 1, 2]).await;
     guard.release().await.unwrap();
     until_no_lock_is_left(&group.members).await;
 }
@@ -39,7 +28,7 @@ async fn unreachable_server_delays_no_call_and_keeps_no_key() {
 #[tokio::test]
 async fn release_never_overtakes_acquire_on_slow_servers() {
     let group = RedlockGroup::behind_proxies(5);
-    let manager = connect(&group).await;
+    let manager = warm_manager(&group).await;
     for member in [1, 3] {
         group.proxy(member).delay(Duration::from_millis(30));
     }
@@ -49,10 +38,9 @@ async fn release_never_overtakes_acquire_on_slow_servers() {
             let request = manager.lock(format!("job:{number}")).ttl(LONG);
             // On a busy machine the replies may be late. What counts is that no lock is left.
             let released = request.acquire().await.unwrap().release().await;
-            assert!(
-                released.as_ref().err().is_none_or(|error| error.is_unavailable()),
-                "{released:?}"
-            );
+            released
+                .err()
+                .inspect(|error| assert!(error.is_unavailable(), "{error:?}"));
         })
     });
     for one in all.collect::<Vec<_>>() {
@@ -65,7 +53,7 @@ async fn release_never_overtakes_acquire_on_slow_servers() {
 #[tokio::test]
 async fn acquire_arriving_after_release_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = connect(&group).await;
+    let manager = warm_manager(&group).await;
     group.proxy(1).freeze();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let sent = async || group.proxy(1).requests_with("lock:job") > 0;
@@ -80,7 +68,7 @@ async fn acquire_arriving_after_release_leaves_no_key() {
 #[tokio::test]
 async fn lost_acquire_reply_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
-    let manager = connect(&group).await;
+    let manager = warm_manager(&group).await;
     // The request arrives, and its answer never does.
     group.proxy(1).lose_reply_to("lock:job");
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
@@ -91,41 +79,12 @@ async fn lost_acquire_reply_leaves_no_key() {
     until_no_lock_is_left(&group.members).await;
 }
 
-#[tokio::test]
-async fn a_majority_that_hangs_grants_no_lock_and_keeps_no_key() {
-    let group = RedlockGroup::start(3);
-    let manager = connect(&group).await;
-    for member in [0, 2] {
-        group.members[member].pause();
-    }
-    let error = within(
-        Duration::from_secs(5),
-        "the answer",
-        manager.lock("job").ttl(LONG).try_acquire(),
-    )
-    .await;
-    assert!(error.unwrap_err().is_unavailable());
-    for member in [0, 2] {
-        group.members[member].resume();
-    }
-    until_no_lock_is_left(&group.members).await;
-    eventually("it works again", TIMEOUT, async || {
-        manager.lock("job").run(async {}).await.is_ok()
-    })
-    .await;
-    until_no_lock_is_left(&group.members).await;
-}
-
 #[test]
 fn runtime_ending_while_servers_lag_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(5);
     for ends_before_the_release in [true, false] {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .unwrap();
-        let manager = runtime.block_on(connect(&group));
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let manager = runtime.block_on(warm_manager(&group));
         for member in [1, 3] {
             group.proxy(member).freeze();
         }

@@ -1,21 +1,8 @@
 //! `redlock://`: requests go to all servers concurrently, so an unresponsive server adds no delay.
 
-use lock_runtime::LockManager;
 use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LONG, acquire_when_available, until_no_lock_is_left};
-
-/// Returns a manager that has its connections.
-pub(crate) async fn connect(group: &RedlockGroup) -> LockManager {
-    let manager = LockManager::connect(group.url()).await.unwrap();
-    acquire_when_available(&manager, "warm-up")
-        .await
-        .release()
-        .await
-        .unwrap();
-    until_no_lock_is_left(&group.members).await;
-    manager
-}
+use crate::support::{LONG, until_lock_is_on, until_no_lock_is_left, warm_manager};
 
 /// Freezes all, begins `call`, and waits until each member was sent something about `key` once
 /// more.
@@ -40,31 +27,11 @@ async fn assert_sent_to_all<T: Send + 'static>(
 #[tokio::test]
 async fn requests_reach_all_servers_before_any_reply() {
     let group = RedlockGroup::behind_proxies(5);
-    let (manager, key) = (connect(&group).await, "job");
+    let (manager, key) = (warm_manager(&group).await, "job");
     // Waits, so that an attempt that timed out on a loaded machine is retried.
     let acquire = manager.lock(key).ttl(LONG).wait(TIMEOUT).acquire();
     let guard = assert_sent_to_all(&group, key, acquire).await.unwrap();
-    eventually("every member has it", TIMEOUT, async || {
-        group.with_key(&format!("lock:{key}")).len() == 5
-    })
-    .await;
+    until_lock_is_on(&group, &[0, 1, 2, 3, 4]).await;
     assert_sent_to_all(&group, key, guard.release()).await.unwrap();
-    until_no_lock_is_left(&group.members).await;
-}
-
-#[tokio::test]
-async fn a_member_that_hangs_costs_calls_nothing() {
-    let group = RedlockGroup::start(5);
-    let manager = connect(&group).await;
-    group.members[2].pause();
-    // A call that waited for the hung server would take a second, so fifty would time out.
-    let calls = async {
-        for number in 0..50 {
-            let request = manager.lock(format!("job:{number}")).ttl(LONG);
-            request.run(async {}).await.unwrap();
-        }
-    };
-    within(TIMEOUT, "fifty calls, one after the other", calls).await;
-    group.members[2].resume();
     until_no_lock_is_left(&group.members).await;
 }

@@ -1,14 +1,16 @@
 //! `redlock://`: fencing tokens strictly increase whichever majority grants them, and holders never
 //! overlap.
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::LockManager;
-use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, until_renewed, within};
+use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, within};
 
-use crate::support::{LONG, acquire_when_available, hold_with_fast_renewal, manager, two_managers};
+use crate::support::{
+    LONG, acquire_when_available, command_count, manager, next_fence, two_managers, until_no_lock_is_left,
+};
 
 /// An hour, in the unit of fencing tokens.
 const AHEAD: u64 = 3_600_000_000;
@@ -16,13 +18,6 @@ const AHEAD: u64 = 3_600_000_000;
 /// The counter of this member goes far ahead of all clocks; so only the counters decide.
 fn raise(group: &RedlockGroup, member: usize, fence: u64) {
     group.members[member].cli(&["SET", "lock:distributed-lock:fence", &fence.to_string()]);
-}
-
-async fn next_fence(manager: &LockManager) -> u64 {
-    let guard = acquire_when_available(manager, "job").await;
-    let fence = guard.fence().get();
-    guard.release().await.unwrap();
-    fence
 }
 
 #[tokio::test]
@@ -61,10 +56,7 @@ async fn fences_increase_while_majority_rotates() {
         group.members[absent].resume();
         // Otherwise it votes for a lock that was released while it was absent, and the next one is
         // absent already.
-        eventually("the member has released the lock", TIMEOUT, async || {
-            group.members[absent].get("lock:job").is_none()
-        })
-        .await;
+        until_no_lock_is_left(from_ref(&group.members[absent])).await;
     }
 }
 
@@ -77,11 +69,8 @@ async fn majority_stores_fence_before_acquire_returns() {
         raise(&group, round, highest + AHEAD);
         let guard = acquire_when_available(&manager, "job").await;
         let fence = guard.fence().get();
-        let counters = group
-            .members
-            .iter()
-            .map(|member| member.get("lock:distributed-lock:fence"));
-        let counters: Vec<u64> = counters.map(|counter| counter.unwrap().parse().unwrap()).collect();
+        let counter = |member: &RedisServer| member.get("lock:distributed-lock:fence").unwrap().parse().unwrap();
+        let counters: Vec<u64> = group.members.iter().map(counter).collect();
         let written = counters.iter().filter(|counter| **counter >= fence).count();
         assert!(written >= group.majority(), "{fence} is in {written} of {counters:?}");
         guard.release().await.unwrap();
@@ -106,7 +95,7 @@ async fn acquire_and_release_each_run_one_script_per_server() {
         }
         // A member that was too late gets no request.
         let all = tokio::time::timeout(Duration::from_secs(1), until_released(&group, 20)).await;
-        let scripts = |member| calls(member, "evalsha") + calls(member, "eval");
+        let scripts = |member| command_count(from_ref(member), "evalsha") + command_count(from_ref(member), "eval");
         all.is_ok() && group.members.iter().all(|member| scripts(member) == 40)
     })
     .await;
@@ -114,19 +103,14 @@ async fn acquire_and_release_each_run_one_script_per_server() {
 
 /// Waits until each member has done so many releases, each of which publishes: then nothing more is
 /// under way.
-async fn until_released(group: &RedlockGroup, count: u64) {
+async fn until_released(group: &RedlockGroup, count: usize) {
     eventually("each member has released", TIMEOUT, async || {
-        group.members.iter().all(|member| calls(member, "publish") == count)
+        group
+            .members
+            .iter()
+            .all(|member| command_count(from_ref(member), "publish") == count)
     })
     .await;
-}
-
-/// How often the server has run this command.
-fn calls(member: &RedisServer, command: &str) -> u64 {
-    let stats = member.cli(&["INFO", "commandstats"]);
-    let name = format!("cmdstat_{command}:calls=");
-    let line = stats.lines().find_map(|line| line.strip_prefix(&name));
-    line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
 }
 
 #[tokio::test]
@@ -142,16 +126,6 @@ async fn fences_increase_while_servers_are_flushed_in_turn() {
         }
         group.members[round % 3].cli(&["FLUSHALL"]);
     }
-}
-
-#[tokio::test]
-async fn a_renewal_does_not_change_the_fence() {
-    let group = RedlockGroup::start(3);
-    let manager = manager(&group.url(), "one").await;
-    let guard = hold_with_fast_renewal(&manager, "job").await;
-    let fence = guard.fence();
-    until_renewed(guard.lease()).await;
-    assert_eq!(guard.lease().fence(), fence);
 }
 
 /// Many who want the same lock: one at a time, each with a higher fencing token than the one

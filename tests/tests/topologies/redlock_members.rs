@@ -6,51 +6,29 @@ use lock_tests::{RedisServer, RedlockGroup, SOON, within};
 
 use crate::collector;
 use crate::rewriting_proxy::rewriting_proxy_url;
-use crate::support::{CALL_LIMIT, acquire_when_available, assert_acquires, assert_unavailable};
-
-async fn refused(url: &str) -> LockError {
-    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
-}
+use crate::support::{
+    CALL_LIMIT, acquire_when_available, assert_acquires, assert_unavailable, connect_error, next_fence,
+};
 
 #[tokio::test]
 async fn duplicate_server_is_rejected() {
-    let (one, another) = (RedisServer::start(), RedisServer::start());
-    let url = format!(
-        "redlock://127.0.0.1:{},localhost:{},127.0.0.1:{}",
-        one.port(),
-        one.port(),
-        another.port()
-    );
-    let error = refused(&url).await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
-    let text = error.to_string();
-    assert!(text.contains("one server"), "{text}");
-    assert!(text.contains(&one.port().to_string()), "{text}");
-}
-
-#[tokio::test]
-async fn the_same_address_twice_is_refused() {
-    let (one, another) = (RedisServer::start(), RedisServer::start());
-    let error = refused(&format!(
-        "redlock://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}",
-        one.port(),
-        another.port(),
-        one.port()
-    ))
-    .await;
-    assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
+    let servers = [RedisServer::start(), RedisServer::start()];
+    let [one, other] = servers.each_ref().map(RedisServer::port);
+    for host in ["127.0.0.1", "localhost"] {
+        let error = connect_error(&format!("redlock://127.0.0.1:{one},127.0.0.1:{other},{host}:{one}")).await;
+        assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
+        let text = error.to_string();
+        let names_alias = text.contains("one server") && text.contains(&one.to_string());
+        assert!(names_alias || host != "localhost", "{text}");
+    }
 }
 
 #[tokio::test]
 async fn two_addresses_of_one_server_form_no_majority() {
     // The first is known to be the second only when it answers.
     let server = RedisServer::start();
-    let url = format!(
-        "redlock://127.0.0.1:{},localhost:{},127.0.0.1:{}",
-        server.port(),
-        server.port(),
-        unused_port()
-    );
+    let (port, closed) = (server.port(), unused_port());
+    let url = format!("redlock://127.0.0.1:{port},localhost:{port},127.0.0.1:{closed}");
     if let Ok(manager) = within(CALL_LIMIT, "connect", LockManager::connect(&url)).await {
         assert_unavailable(&manager, "job").await;
     }
@@ -66,24 +44,19 @@ async fn even_number_of_servers_causes_warning() {
 }
 
 #[tokio::test]
-async fn connect_works_while_a_minority_is_dead() {
-    let mut group = RedlockGroup::start(3);
-    group.members[0].kill();
-    works_in_time(&group).await;
-}
-
-#[tokio::test]
 async fn connect_succeeds_while_minority_hangs() {
     let group = RedlockGroup::start(3);
     group.members[2].pause();
-    works_in_time(&group).await;
+    connect_and_acquire(&group).await;
 }
 
-/// New members may be made to wait for one ttl where not all of them can be asked what they know.
-async fn works_in_time(group: &RedlockGroup) {
+/// Connects and acquires once. The ttl is short, because new servers may have to wait for one ttl
+/// before they vote if another server does not reply.
+async fn connect_and_acquire(group: &RedlockGroup) -> LockManager {
     let builder = LockManager::builder().url(group.url()).default_ttl(SOON);
     let manager = within(CALL_LIMIT, "connect", builder.connect()).await.unwrap();
-    acquire_when_available(&manager, "job").await.release().await.unwrap();
+    next_fence(&manager).await;
+    manager
 }
 
 #[tokio::test]
@@ -91,7 +64,7 @@ async fn connect_without_majority_names_unresponsive_server() {
     let mut group = RedlockGroup::start(3);
     group.members[0].kill();
     group.members[1].pause();
-    let error = refused(&group.url()).await;
+    let error = connect_error(&group.url()).await;
     assert!(error.is_unavailable(), "{error:?}");
     let text = error.to_string();
     let named = |member: usize| text.contains(&group.members[member].port().to_string());
@@ -112,7 +85,7 @@ async fn servers_without_run_id_are_rejected() {
 #[tokio::test]
 async fn url_without_valid_servers_is_invalid() {
     for url in ["redlock://", "redlock:///0", "redlock://127.0.0.1:99999,127.0.0.1:1"] {
-        let error = refused(url).await;
+        let error = connect_error(url).await;
         assert!(matches!(error, LockError::InvalidUrl { .. }), "{url}: {error:?}");
     }
     let nobody: [&str; 0] = [];
@@ -140,15 +113,8 @@ async fn each_url_must_name_single_redis_server() {
 async fn server_that_was_dead_at_connect_joins_later() {
     let mut group = RedlockGroup::start(3);
     group.members[0].kill();
-    let manager = LockManager::builder()
-        .url(group.url())
-        .default_ttl(SOON)
-        .connect()
-        .await
-        .unwrap();
-    acquire_when_available(&manager, "job").await.release().await.unwrap();
+    let manager = connect_and_acquire(&group).await;
     group.members[0].restart();
     group.members[1].kill();
-    let guard = acquire_when_available(&manager, "job").await;
-    guard.release().await.unwrap();
+    acquire_when_available(&manager, "job").await.release().await.unwrap();
 }

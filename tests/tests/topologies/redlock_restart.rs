@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{RedlockGroup, TIMEOUT, eventually, until_renewed, within};
 
-use crate::support::{CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, two_managers};
+use crate::support::{
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, next_fence, two_managers,
+};
 
 /// The longest ttl that is ever asked for where a member is to come back.
 const TTL: Duration = Duration::from_secs(2);
@@ -55,7 +57,7 @@ async fn new_manager_also_ignores_vote_of_restarted_server() {
     let guard = hold_and_lose_majority(&one, &mut group).await;
     let connecting = LockManager::connect(group.url());
     match within(CALL_LIMIT, "connect", connecting).await {
-        Ok(newcomer) => assert_not_granted(&newcomer, "job").await,
+        Ok(newcomer) => _ = assert_not_granted(&newcomer, "job").await,
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
     guard.lease().ensure_held().unwrap();
@@ -143,42 +145,22 @@ async fn restarted_server_gets_key_back_after_longest_ttl() {
 async fn fences_increase_across_restart_of_every_server() {
     let mut group = RedlockGroup::start(3);
     let manager = with_ttl(&group, SHORT).await;
-    let ahead = {
-        let guard = acquire_when_available(&manager, "job").await;
-        let ahead = guard.fence().get() + 3_600_000_000;
-        guard.release().await.unwrap();
-        ahead
-    };
+    let ahead = next_fence(&manager).await + 3_600_000_000;
     group.members[0].cli(&["SET", "lock:distributed-lock:fence", &ahead.to_string()]);
     group.members[2].pause();
-    let guard = acquire_when_available(&manager, "job").await;
-    let mut last = guard.fence();
-    guard.release().await.unwrap();
+    let mut last = next_fence(&manager).await;
     group.members[2].resume();
     for member in 0..3 {
         group.members[member].restart();
         // It votes again only when it knows the counter of the others.
-        eventually(
-            "the restarted member counts from where the others are",
-            TIMEOUT,
-            async || {
-                assert_acquires(&manager, "another").await;
-                let counter = group.members[member].get("lock:distributed-lock:fence");
-                counter.is_some_and(|counter| counter.parse::<u64>().unwrap() > ahead)
-            },
-        )
+        eventually("the counter has caught up", TIMEOUT, async || {
+            assert_acquires(&manager, "another").await;
+            let counter = group.members[member].get("lock:distributed-lock:fence");
+            counter.is_some_and(|counter| counter.parse::<u64>().unwrap() > ahead)
+        })
         .await;
-        let guard = acquire_when_available(&manager, "job").await;
-        assert!(guard.fence() > last, "{} after {last}", guard.fence());
-        last = guard.fence();
-        guard.release().await.unwrap();
+        let fence = next_fence(&manager).await;
+        assert!(fence > last, "{fence} after {last}");
+        last = fence;
     }
-}
-
-#[tokio::test]
-async fn a_new_group_works_at_once_although_all_its_members_are_young() {
-    let group = RedlockGroup::start(5);
-    let [one, two] = two_managers(&group.url()).await;
-    assert_acquires(&one, "job").await;
-    assert_acquires(&two, "job").await;
 }

@@ -1,15 +1,17 @@
 //! `min_replicas`: a lease is granted only after enough replicas have confirmed it.
 
+use std::slice::from_ref;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
+use lock_tests::replication::info;
 use lock_tests::{
     Proxy, RedisServer, RedlockGroup, Replication, SOON, SentinelGroup, eventually, spawn, until_renewed, within,
 };
 
 use crate::support::{
-    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_unavailable,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_unavailable, command_count,
     hold_with_fast_renewal, lock_keys, until_no_lock_is_left,
 };
 
@@ -17,6 +19,14 @@ use crate::support::{
 async fn with_min_replicas(replicas: usize, url: &str) -> LockManager {
     let builder = LockManager::builder().url(url).default_ttl(LONG).min_replicas(replicas);
     within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
+}
+
+/// Returns a master with one replica, and a manager that needs the replica and has used it once.
+async fn with_one_replica() -> (Replication, LockManager) {
+    let replication = Replication::start(1);
+    let manager = with_min_replicas(1, &replication.master.url()).await;
+    assert_acquires(&manager, "warm-up").await;
+    (replication, manager)
 }
 
 #[tokio::test]
@@ -35,26 +45,27 @@ async fn lease_is_on_replicas_when_granted() {
 
 #[tokio::test]
 async fn unconfirmed_acquire_is_undone_and_unavailable() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
-    assert_acquires(&manager, "job").await;
+    let (replication, manager) = with_one_replica().await;
     replication.replicas[0].pause();
     let error = assert_unavailable(&manager, "job").await;
     assert!(error.to_string().contains("replica"), "{error}");
-    until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
+    until_no_lock_is_left(from_ref(&replication.master)).await;
 }
 
 #[tokio::test]
 async fn master_without_replicas_grants_no_lease() {
     let server = RedisServer::start();
-    let builder = LockManager::builder().url(server.url()).min_replicas(1);
+    let builder = LockManager::builder()
+        .url(server.url())
+        .default_ttl(LONG)
+        .min_replicas(1);
     let error = match within(CALL_LIMIT, "connect", builder.connect()).await {
         Ok(manager) => assert_unavailable(&manager, "job").await,
         Err(error) => error,
     };
     assert!(error.is_unavailable(), "{error:?}");
     assert!(error.to_string().contains("replica"), "{error}");
-    until_no_lock_is_left(std::slice::from_ref(&server)).await;
+    until_no_lock_is_left(from_ref(&server)).await;
 }
 
 #[tokio::test]
@@ -72,18 +83,16 @@ async fn hung_replica_matters_only_if_too_few_confirm() {
 
 #[tokio::test]
 async fn held_lock_is_conflict_although_replica_hangs() {
-    let replication = Replication::start(1);
-    let one = with_min_replicas(1, &replication.master.url()).await;
-    let two = with_min_replicas(1, &replication.master.url()).await;
-    let _guard = one.lock("job").acquire().await.unwrap();
+    let (replication, manager) = with_one_replica().await;
+    let other = with_min_replicas(1, &replication.master.url()).await;
+    let _guard = manager.lock("job").acquire().await.unwrap();
     replication.replicas[0].pause();
-    assert_conflict(&two, "job").await;
+    assert_conflict(&other, "job").await;
 }
 
 #[tokio::test]
 async fn lease_is_renewed_and_released_although_replica_hangs() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
+    let (replication, manager) = with_one_replica().await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
     replication.replicas[0].pause();
     until_renewed(guard.lease()).await;
@@ -93,8 +102,7 @@ async fn lease_is_renewed_and_released_although_replica_hangs() {
 
 #[tokio::test]
 async fn wait_for_replica_does_not_delay_other_requests() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
+    let (replication, manager) = with_one_replica().await;
     let guard = hold_with_fast_renewal(&manager, "held").await;
     replication.replicas[0].pause();
     let acquiring = spawn(manager.lock("job").wait(Duration::from_secs(3)).acquire());
@@ -110,34 +118,23 @@ async fn wait_for_replica_does_not_delay_other_requests() {
 
 #[tokio::test]
 async fn concurrent_acquires_share_wait_commands() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
-    assert_acquires(&manager, "warm-up").await;
+    let (replication, manager) = with_one_replica().await;
     replication.replicas[0].pause();
     replication.master.cli(&["CONFIG", "RESETSTAT"]);
     let acquiring = (0..8).map(|number| manager.lock(format!("job:{number}")).try_acquire());
     for acquired in within(CALL_LIMIT, "all eight calls", join_all(acquiring)).await {
         assert!(acquired.unwrap_err().is_unavailable());
     }
-    let stats = replication.master.cli(&["INFO", "commandstats"]);
-    let (_, waits) = stats.split_once("cmdstat_wait:calls=").unwrap();
-    let waits: u32 = waits.split(',').next().unwrap().parse().unwrap();
-    assert!(waits <= 4, "{waits} WAIT commands for 8 calls");
-    until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
+    let waits = command_count(from_ref(&replication.master), "wait");
+    assert!((1..=4).contains(&waits), "{waits} WAIT commands for 8 calls");
+    until_no_lock_is_left(from_ref(&replication.master)).await;
 }
 
 #[tokio::test]
 async fn sequential_acquires_reuse_connection_for_wait() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
-    assert_acquires(&manager, "warm-up").await;
-    let connections = || {
-        let stats = replication.master.cli(&["INFO", "stats"]);
-        let count = stats
-            .lines()
-            .find_map(|line| line.strip_prefix("total_connections_received:"));
-        count.unwrap().trim().parse::<u64>().unwrap()
-    };
+    let (replication, manager) = with_one_replica().await;
+    let received = || info(&replication.master, "stats", "total_connections_received");
+    let connections = || received().unwrap().parse::<u64>().unwrap();
     let before = connections();
     for number in 0..20 {
         assert_acquires(&manager, &format!("job:{number}")).await;
@@ -149,9 +146,7 @@ async fn sequential_acquires_reuse_connection_for_wait() {
 
 #[tokio::test]
 async fn cancelled_acquire_is_undone_while_waiting_for_replica() {
-    let replication = Replication::start(1);
-    let manager = with_min_replicas(1, &replication.master.url()).await;
-    assert_acquires(&manager, "warm-up").await;
+    let (replication, manager) = with_one_replica().await;
     replication.replicas[0].pause();
     let acquiring = spawn(manager.lock("job").acquire());
     eventually("the lock waits for its replica", SOON, async || {
@@ -160,7 +155,7 @@ async fn cancelled_acquire_is_undone_while_waiting_for_replica() {
     .await;
     acquiring.abort();
     assert!(acquiring.await.unwrap_err().is_cancelled());
-    until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
+    until_no_lock_is_left(from_ref(&replication.master)).await;
 }
 
 #[tokio::test]
@@ -199,5 +194,5 @@ async fn acquire_retried_after_lost_reply_still_needs_replica() {
     proxy.lose_reply_to("lock:job");
     assert_unavailable(&manager, "job").await;
     proxy.assert_lost_replies(1).await;
-    until_no_lock_is_left(std::slice::from_ref(&replication.master)).await;
+    until_no_lock_is_left(from_ref(&replication.master)).await;
 }

@@ -12,7 +12,8 @@ use tracing::Level;
 
 use crate::collector;
 use crate::support::{
-    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, hold_with_fast_renewal, until_not_renewed_for,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, connect_error, hold_with_fast_renewal, manager,
+    until_not_renewed_for,
 };
 
 /// In no text of this process, except where the test itself writes it.
@@ -104,25 +105,15 @@ async fn wrong_password_is_not_echoed_on_any_topology() {
         cluster.url_with(&format!(":{SECRET}@"), ""),
     ];
     for (number, url) in urls.iter().enumerate() {
-        let error = within(CALL_LIMIT, "connect", LockManager::connect(url))
-            .await
-            .unwrap_err();
+        let error = connect_error(url).await;
         // A user's name is none.
         if number != 1 {
             assert_no_secret_in(&error);
         }
-        assert!(
-            error.to_string().contains("password"),
-            "{}: {error}",
-            url.split(':').next().unwrap()
-        );
+        assert!(error.to_string().contains("password"), "URL {number}: {error}");
     }
-    let members: Vec<_> = group
-        .urls()
-        .iter()
-        .map(|url| url.replace("redis://", &format!("redis://:{SECRET}@")))
-        .collect();
-    let builder = LockManager::builder().redlock(members);
+    let add_password = |url: &String| url.replace("redis://", &format!("redis://:{SECRET}@"));
+    let builder = LockManager::builder().redlock(group.urls().iter().map(add_password));
     assert!(!format!("{builder:?}").contains(SECRET));
     assert_no_secret_in(&within(CALL_LIMIT, "connect", builder.connect()).await.unwrap_err());
 }
@@ -144,11 +135,7 @@ async fn invalid_url_error_does_not_echo_password() {
     ];
     for url in wrong {
         let url = url.replace("SECRET", SECRET);
-        assert_no_secret_in(
-            &within(CALL_LIMIT, "connect", LockManager::connect(&url))
-                .await
-                .unwrap_err(),
-        );
+        assert_no_secret_in(&connect_error(&url).await);
         let builder = LockManager::builder().redlock([url]);
         assert_no_secret_in(&within(CALL_LIMIT, "connect", builder.connect()).await.unwrap_err());
     }
@@ -221,12 +208,7 @@ fn spans_of(owner: &str) -> Vec<String> {
 async fn keys_appear_in_traces_by_default() {
     collector::install();
     let server = RedisServer::start();
-    let manager = LockManager::builder()
-        .url(server.url())
-        .owner("open")
-        .connect()
-        .await
-        .unwrap();
+    let manager = manager(&server.url(), "open").await;
     manager.lock("open:1").acquire().await.unwrap().release().await.unwrap();
     eventually("the hold has its span", TIMEOUT, async || {
         spans_of("open").iter().any(|key| key.contains("open:1"))

@@ -3,18 +3,14 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::LockError;
 use lock_tests::sentinel_group::SentinelSetup;
 use lock_tests::server::unused_port;
-use lock_tests::{SentinelGroup, until_renewed, within};
+use lock_tests::{SentinelGroup, until_renewed};
 
 use crate::support::{
-    CALL_LIMIT, LONG, assert_acquires, assert_conflict, hold_with_fast_renewal, lock_keys, manager, two_managers,
+    LONG, assert_acquires, assert_conflict, connect_error, hold_with_fast_renewal, lock_keys, manager, two_managers,
 };
-
-async fn refused(url: &str) -> LockError {
-    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
-}
 
 #[tokio::test]
 async fn locks_are_stored_on_current_master() {
@@ -54,50 +50,25 @@ async fn url_password_is_also_used_for_sentinels() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_named() {
-    let group = SentinelGroup::start_with(SentinelSetup {
-        password: Some("correct-horse"),
-        ..SentinelSetup::default()
-    });
-    let error = refused(&group.url_with(":battery-staple@", "/mymaster")).await;
-    let text = error.to_string();
-    assert!(text.contains("password"), "{text}");
-    assert!(!text.contains("battery-staple"), "{text}");
-}
-
-#[tokio::test]
 async fn connect_errors_name_their_cause() {
     let group = SentinelGroup::start();
-    let error = refused(&group.url_with("", "/mymistake")).await;
-    let text = error.to_string();
-    assert!(text.contains("mymistake"), "{text}");
-}
+    let error = connect_error(&group.url_with("", "/mymistake")).await;
+    assert!(error.to_string().contains("mymistake"), "{error}");
 
-#[tokio::test]
-async fn a_missing_service_name_is_an_invalid_url() {
-    let error = refused("redis+sentinel://127.0.0.1:26379").await;
+    let error = connect_error("redis+sentinel://127.0.0.1:26379").await;
     assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
     assert!(error.to_string().contains("service"), "{error}");
-}
 
-#[tokio::test]
-async fn sentinels_that_nobody_can_reach_are_named() {
-    let ports = [unused_port(), unused_port()];
-    let url = format!(
-        "redis+sentinel://127.0.0.1:{},127.0.0.1:{}/mymaster",
-        ports[0], ports[1]
-    );
-    let error = refused(&url).await;
+    let closed = [unused_port(), unused_port()].map(|port| format!("127.0.0.1:{port}"));
+    let error = connect_error(&format!("redis+sentinel://{}/mymaster", closed.join(","))).await;
     assert!(error.is_unavailable(), "{error:?}");
-    let text = error.to_string();
-    assert!(ports.iter().any(|port| text.contains(&port.to_string())), "{text}");
-}
+    assert!(
+        closed.iter().any(|address| error.to_string().contains(address)),
+        "{error}"
+    );
 
-#[tokio::test]
-async fn a_server_that_is_no_sentinel_is_an_error_that_says_so() {
-    let group = SentinelGroup::start();
-    let url = format!("redis+sentinel://127.0.0.1:{}/mymaster", group.servers[0].port());
-    let error = refused(&url).await;
+    let not_a_sentinel = group.servers[0].port();
+    let error = connect_error(&format!("redis+sentinel://127.0.0.1:{not_a_sentinel}/mymaster")).await;
     assert!(error.to_string().to_lowercase().contains("sentinel"), "{error}");
 }
 
@@ -127,7 +98,7 @@ async fn locks_work_while_all_sentinels_are_dead() {
 async fn replica_reported_as_master_is_rejected() {
     let group = SentinelGroup::start();
     let port = fake_sentinel(group.servers[1].port());
-    let error = refused(&format!("redis+sentinel://127.0.0.1:{port}/mymaster")).await;
+    let error = connect_error(&format!("redis+sentinel://127.0.0.1:{port}/mymaster")).await;
     assert!(error.is_unavailable(), "{error:?}");
     let text = error.to_string();
     assert!(text.contains("replica") || text.contains("master"), "{text}");

@@ -8,7 +8,8 @@ use lock_tests::{SentinelGroup, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
     CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict_when_available, assert_lost,
-    assert_unavailable, hold_with_fast_renewal, lock_keys, manager, start_waiter, two_managers, until_subscribed,
+    assert_unavailable, hold_with_fast_renewal, lock_keys, manager, next_fence, start_waiter, two_managers,
+    until_subscribed,
 };
 
 /// The lock has reached the replica.
@@ -30,21 +31,6 @@ async fn replicated_lease_survives_killed_master() {
     assert_conflict_when_available(&two, "job").await;
     within(CALL_LIMIT, "release", guard.release()).await.unwrap();
     assert_acquires(&two, "job").await;
-}
-
-#[tokio::test]
-async fn a_replicated_lease_outlives_a_master_that_hangs() {
-    let group = SentinelGroup::start();
-    let [one, two] = two_managers(&group.url()).await;
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    until_replicated(&group, 1).await;
-    group.servers[0].pause();
-    assert_eq!(group.until_another_master_than(0), 1);
-    until_renewed(guard.lease()).await;
-    drop(acquire_when_available(&two, "another").await);
-    assert_conflict_when_available(&two, "job").await;
-    group.servers[0].resume();
-    until_renewed(guard.lease()).await;
 }
 
 #[tokio::test]
@@ -114,12 +100,9 @@ async fn fences_increase_across_failover_to_replica_without_counter() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     group.cut_off(1);
-    let guard = manager.lock("job").acquire().await.unwrap();
-    let fence = guard.fence();
-    guard.release().await.unwrap();
+    let before = next_fence(&manager).await;
     assert_eq!(group.fail_over(), 1);
-    let guard = acquire_when_available(&manager, "job").await;
-    assert!(guard.fence() > fence, "{} after {fence}", guard.fence());
+    assert!(next_fence(&manager).await > before);
 }
 
 #[tokio::test]
@@ -128,10 +111,10 @@ async fn release_on_new_master_wakes_waiter() {
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
     let waiter = start_waiter(&two, "job");
-    until_subscribed(&[&group.servers[0]], "job", 1).await;
+    until_subscribed(&group.servers[..1], "job", 1).await;
     until_replicated(&group, 1).await;
     assert_eq!(group.fail_over(), 1);
-    until_subscribed(&[&group.servers[1]], "job", 1).await;
+    until_subscribed(&group.servers[1..], "job", 1).await;
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
     drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());

@@ -45,6 +45,7 @@ async fn lease_survives_hung_master_which_gets_no_later_writes() {
         assert!(!group.servers[0].exists("lock:after"));
         guard.release().await.unwrap();
     }
+    until_renewed(guard.lease()).await;
     assert_conflict_when_available(&two, "job").await;
 }
 

@@ -9,6 +9,8 @@ use lock_tests::{Fixture, Proxy, Remote, TIMEOUT, Topology, poll_until, within};
 use tokio::time::sleep;
 use tokio_postgres::NoTls;
 
+use crate::support::LONG;
+
 const ALL: [Topology; 5] = [
     Topology::Redis,
     Topology::Sentinel,
@@ -59,21 +61,10 @@ async fn calls_and_renewals_work_with_replies_slower_than_one_second() {
 async fn cached_result_is_read_despite_slow_replies() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
-        let call = |value| {
-            fixture
-                .manager()
-                .lock("job")
-                .wait(TIMEOUT * 3)
-                .run_once(TIMEOUT * 3, async move { Ok::<u8, ()>(value) })
-        };
+        let request = |locks: &LockManager| locks.lock("job").ttl(LONG).wait(LONG);
+        let call = |value| request(fixture.manager()).run_once(LONG, async move { Ok::<u8, ()>(value) });
         call(1).await.unwrap().unwrap();
-        let _holder = fixture
-            .another_manager()
-            .lock("job")
-            .ttl(TIMEOUT * 3)
-            .acquire()
-            .await
-            .unwrap();
+        let _holder = request(fixture.another_manager()).acquire().await.unwrap();
         fixture.proxies()[0].delay(SLOW);
         assert_eq!(within(TIMEOUT, "the result", call(2)).await.unwrap(), Ok(1));
     }

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LostReason};
-use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within};
+use lock_tests::{
+    ClusterGroup, RedisServer, RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within,
+};
 
 /// The longest that a call may take when the backend does not answer.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -61,30 +63,20 @@ pub(crate) async fn assert_conflict(manager: &LockManager, key: &str) {
     assert!(result.unwrap().is_none(), "{key} was given out twice");
 }
 
-/// [`assert_conflict`], after a while in which the backend may be unavailable.
+/// Like [`assert_conflict`], but retries while the backend is unavailable.
 pub(crate) async fn assert_conflict_when_available(manager: &LockManager, key: &str) {
-    eventually(
-        "the manager knows that somebody holds the lock",
-        TIMEOUT,
-        async || match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
-            Ok(None) => true,
-            Ok(Some(_)) => panic!("{key} was given out twice"),
-            Err(error) => {
-                assert!(error.is_unavailable(), "{error:?}");
-                false
-            }
-        },
-    )
-    .await;
+    let is_conflict = async || assert_not_granted(manager, key).await;
+    eventually("the call conflicts", TIMEOUT, is_conflict).await;
 }
 
-/// Somebody else holds the lock: whatever the answer, it is no lock.
-pub(crate) async fn assert_not_granted(manager: &LockManager, key: &str) {
-    match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
-        Ok(None) => {}
-        Ok(Some(_)) => panic!("{key} was given out twice"),
+/// Asserts that a call conflicts or finds the backend unavailable. Returns true for a conflict.
+pub(crate) async fn assert_not_granted(manager: &LockManager, key: &str) -> bool {
+    let result = within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await;
+    match &result {
+        Ok(guard) => assert!(guard.is_none(), "{key} was granted twice"),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),
     }
+    result.is_ok()
 }
 
 /// A lease that is renewed ten times a second, so that what happens to it is noticed soon.
@@ -137,11 +129,72 @@ pub(crate) fn start_waiter(manager: &LockManager, key: &str) -> tokio::task::Joi
     spawn(request.acquire())
 }
 
+/// Asserts that a release by `holder` wakes a waiter of `other`, once it listens on `count` servers.
+pub(crate) async fn assert_release_wakes(
+    [holder, other]: &[LockManager; 2],
+    key: &str,
+    servers: &[RedisServer],
+    count: usize,
+) {
+    let guard = holder.lock(key).ttl(LONG).acquire().await.unwrap();
+    let waiter = start_waiter(other, key);
+    until_subscribed(servers, key, count).await;
+    guard.release().await.unwrap();
+    let guard = within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap();
+    guard.release().await.unwrap();
+}
+
+/// Acquires and releases the lock `job`, and returns its fencing token.
+pub(crate) async fn next_fence(manager: &LockManager) -> u64 {
+    let guard = acquire_when_available(manager, "job").await;
+    let fence = guard.fence().get();
+    guard.release().await.unwrap();
+    fence
+}
+
+pub(crate) async fn connect_error(url: &str) -> LockError {
+    within(CALL_LIMIT, url, LockManager::connect(url)).await.expect_err(url)
+}
+
+/// Returns a manager that has opened its connections, and has left no lock on any server.
+pub(crate) async fn warm_manager(group: &RedlockGroup) -> LockManager {
+    let manager = manager(&group.url(), "one").await;
+    acquire_when_available(&manager, "warm-up")
+        .await
+        .release()
+        .await
+        .unwrap();
+    until_no_lock_is_left(&group.members).await;
+    manager
+}
+
+/// Waits until exactly these servers have the lock `job`. An acquire returns with the majority, so
+/// the other servers may get the key later.
+pub(crate) async fn until_lock_is_on(group: &RedlockGroup, servers: &[usize]) {
+    let is_there = async || group.with_key("lock:job") == servers;
+    eventually(&format!("the lock is on the servers {servers:?}"), TIMEOUT, is_there).await;
+}
+
+/// Returns a lock key, without its namespace, that belongs to this node.
+pub(crate) fn key_on(cluster: &ClusterGroup, node: usize) -> String {
+    cluster.key_on(node, "lock:").replacen("lock:", "", 1)
+}
+
+/// Returns how often the servers have run `command`, in total.
+pub(crate) fn command_count(servers: &[RedisServer], command: &str) -> usize {
+    let count = |server: &RedisServer| -> Option<usize> {
+        let stats = server.cli(&["INFO", "commandstats"]);
+        let (_, rest) = stats.split_once(&format!("cmdstat_{command}:calls="))?;
+        Some(rest.split(',').next().unwrap().parse().unwrap())
+    };
+    servers.iter().filter_map(count).sum()
+}
+
 /// Waits until `count` of the servers have a listener for the release of `key`.
-pub(crate) async fn until_subscribed(servers: &[&RedisServer], key: &str, count: usize) {
+pub(crate) async fn until_subscribed(servers: &[RedisServer], key: &str, count: usize) {
     let channel = format!("lock:distributed-lock:free:{key}");
     eventually("a waiter is in the queue, or has subscribed", TIMEOUT, async || {
-        let listens = |server: &&&RedisServer| {
+        let listens = |server: &&RedisServer| {
             !server.cli(&["PUBSUB", "NUMSUB", &channel]).ends_with("\n0") || server.queue_length(key) > 0
         };
         servers.iter().filter(listens).count() >= count

@@ -3,7 +3,7 @@
 use lock_runtime::{LockError, LockManager, Tls};
 use lock_tests::{Authority, RedisServer, SOON, within};
 
-use crate::support::{CALL_LIMIT, assert_acquires, start_waiter, until_subscribed};
+use crate::support::{CALL_LIMIT, assert_acquires, assert_release_wakes};
 
 fn tls_url(server: &RedisServer) -> String {
     format!("rediss://127.0.0.1:{}", server.port())
@@ -14,28 +14,12 @@ async fn connect(url: &str, tls: Tls) -> Result<LockManager, LockError> {
     within(CALL_LIMIT, "connect", builder.connect()).await
 }
 
-/// What this client is told; in time, and about certificates.
-async fn refused(url: &str, tls: Tls) -> LockError {
-    let error = connect(url, tls).await.expect_err("the server is not for everybody");
-    let text = error.to_string().to_lowercase();
-    assert!(text.contains("certificate"), "{text}");
-    error
-}
-
 /// Trusts this authority, and shows a certificate of it.
 fn trusted_client(authority: &Authority) -> Tls {
     let identity = authority.identity(&["client"]);
     Tls::new()
         .ca(authority.pem())
         .client(identity.certificate, identity.key)
-}
-
-#[tokio::test]
-async fn a_client_with_the_right_certificate_locks() {
-    let authority = Authority::new();
-    let server = authority.server_for_known_clients();
-    let manager = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
-    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
@@ -52,47 +36,30 @@ async fn server_without_client_auth_needs_only_its_authority() {
 
 #[tokio::test]
 async fn missing_untrusted_or_mismatched_certificate_is_rejected() {
-    let authority = Authority::new();
+    let (authority, other) = (Authority::new(), Authority::new());
     let server = authority.server_for_known_clients();
-    refused(&tls_url(&server), Tls::new().ca(authority.pem())).await;
-}
-
-#[tokio::test]
-async fn a_client_with_a_certificate_of_another_authority_gets_an_error_that_says_so() {
-    let (authority, another) = (Authority::new(), Authority::new());
-    let server = authority.server_for_known_clients();
-    let identity = another.identity(&["client"]);
-    let tls = Tls::new()
-        .ca(authority.pem())
-        .client(identity.certificate, identity.key);
-    refused(&tls_url(&server), tls).await;
-}
-
-#[tokio::test]
-async fn a_server_of_an_authority_that_is_not_trusted_is_refused() {
-    let (authority, another) = (Authority::new(), Authority::new());
-    let server = authority.server_for_known_clients();
-    let identity = authority.identity(&["client"]);
-    let tls = Tls::new().ca(another.pem()).client(identity.certificate, identity.key);
-    refused(&tls_url(&server), tls).await;
-}
-
-#[tokio::test]
-async fn a_private_authority_is_trusted_in_place_of_the_machine_s_not_beside_it() {
-    // The machine's authorities have signed no certificate for 127.0.0.1; so this says only that
-    // nothing is trusted without being named.
-    let authority = Authority::new();
-    let server = authority.server_for_known_clients();
-    refused(&tls_url(&server), Tls::new()).await;
-}
-
-#[tokio::test]
-async fn a_server_under_another_name_than_its_certificate_is_refused() {
-    let authority = Authority::new();
-    let server = authority.server_for_known_clients();
-    // 127.0.0.1 as an IPv6 address, which stands in no certificate.
-    let url = format!("rediss://[::ffff:127.0.0.1]:{}", server.port());
-    refused(&url, trusted_client(&authority)).await;
+    let client = |trusted: &Authority, issuer: &Authority| {
+        let identity = issuer.identity(&["client"]);
+        Tls::new().ca(trusted.pem()).client(identity.certificate, identity.key)
+    };
+    // The server's certificate does not contain this spelling of 127.0.0.1.
+    let (url, alias) = (
+        tls_url(&server),
+        format!("rediss://[::ffff:127.0.0.1]:{}", server.port()),
+    );
+    for (case, url, tls) in [
+        ("no client certificate", &url, Tls::new().ca(authority.pem())),
+        ("an untrusted client", &url, client(&authority, &other)),
+        ("an untrusted server", &url, client(&other, &authority)),
+        ("only the system's authorities", &url, Tls::new()),
+        ("another host name", &alias, trusted_client(&authority)),
+    ] {
+        let error = connect(url, tls).await.expect_err(case);
+        assert!(
+            error.to_string().to_lowercase().contains("certificate"),
+            "{case}: {error}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -137,12 +104,11 @@ async fn redlock_servers_accept_tls() {
 #[tokio::test]
 async fn release_wakes_waiter_with_client_certificate() {
     let authority = Authority::new();
-    let server = authority.server_for_known_clients();
-    let one = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
-    let two = connect(&tls_url(&server), trusted_client(&authority)).await.unwrap();
-    let guard = one.lock("job").acquire().await.unwrap();
-    let waiter = start_waiter(&two, "job");
-    until_subscribed(&[&server], "job", 1).await;
-    guard.release().await.unwrap();
-    drop(within(CALL_LIMIT, "the waiter", waiter).await.unwrap().unwrap());
+    let servers = [authority.server_for_known_clients()];
+    let client = async || {
+        connect(&tls_url(&servers[0]), trusted_client(&authority))
+            .await
+            .unwrap()
+    };
+    assert_release_wakes(&[client().await, client().await], "job", &servers, 1).await;
 }
