@@ -19,7 +19,8 @@ use lock_tests::kubernetes::ApiServer;
 use lock_tests::process::{self, Owned};
 use lock_tests::{Proxy, contest, eventually_blocking};
 
-/// In seconds. None is an hour behind, when the server's certificate was not valid yet.
+/// The clock offsets in seconds. None is an hour behind, because the server's certificate would not
+/// be valid yet.
 const CLOCK_OFFSETS: [i64; 5] = [-1_800, 1_800, 0, 3_600, 7_200];
 
 fn main() {

@@ -1,4 +1,4 @@
-//! Logins, TLS, and the errors that name their cure.
+//! Logins, TLS, and errors that say how to fix their cause.
 
 use lock_etcd::EtcdStore;
 use lock_etcd::etcd_client::{Certificate, Client, ConnectOptions, TlsOptions};
@@ -55,7 +55,7 @@ async fn log_in_with(tokens: &str) {
     let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
     cluster.etcdctl("--user=root:root role grant-permission shop readwrite lock:b");
     locks.lock("b").run(async {}).await.unwrap();
-    // This ends a simple token.
+    // A restart invalidates a simple token.
     cluster.restart(0);
     cluster.until_healthy();
     guard.extend().await.unwrap();

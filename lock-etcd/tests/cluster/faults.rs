@@ -33,7 +33,8 @@ async fn calls_and_leases_survive_failure_of_connected_member() {
     }
 }
 
-/// Whether a leader that was paused revokes its leases is a race, so this test does it instead.
+/// A paused leader revokes its leases only if it wins a race, so this test revokes the lease
+/// itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_survives_revocation_by_former_leader() {
     let mut cluster = EtcdCluster::start(3, &[]);
@@ -94,7 +95,8 @@ async fn late_renewal_does_not_shorten_later_one() {
     assert!(remaining + sent.elapsed() >= LONG, "{remaining:?}");
 }
 
-/// A late copy may create the lock after its call was refused, and a repeated call would find it.
+/// A delayed duplicate of the request may create the lock after the call was refused. A retried
+/// call would then find that lock, so its lease must stay.
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_acquire_keeps_lease_for_its_delayed_duplicate() {
     let cluster = EtcdCluster::start(1, &[]);

@@ -1,4 +1,4 @@
-//! Conformance, what calls cost, and what operators see.
+//! Conformance, the cost of calls, and what operators see.
 
 use std::time::{Duration, Instant};
 

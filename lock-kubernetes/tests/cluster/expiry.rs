@@ -1,4 +1,5 @@
-//! When a Lease expires, whatever its holder's clock says and whatever others write into it.
+//! A Lease expires on time, regardless of its holder's clock and of what other clients write into
+//! it.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,7 +9,8 @@ use serde_json::json;
 
 use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 
-/// Tries `key` with a new store each time, as a CronJob would. Returns when it was granted.
+/// Tries to acquire `key` with a new store each time, as a CronJob would. Returns the time of the
+/// grant.
 async fn take_over(namespace: &Namespace, key: &str) -> Instant {
     let is_granted = async || {
         let fence = namespace.store().await.try_acquire(key, "next", LONG_TTL).await;
@@ -34,7 +36,7 @@ async fn foreign_lease_expires_after_duration_despite_skewed_renew_time() {
         });
         let written = Instant::now();
         namespace.kubectl_with(&["create", "-f-"], &lease.to_string());
-        // 2 s are for a scheduler that is cut off.
+        // The store adds 2 s for a scheduler that has lost its connection.
         assert!(take_over(&namespace, name).await >= written + secs(3 + 2));
     }
 }
@@ -104,7 +106,7 @@ async fn stray_release_after_merged_field_managers_keeps_lease_held() {
     assert!(record.remaining + renewed.elapsed() >= secs(60), "{record:?}");
 }
 
-/// That is how a Lease looks after the server's clock was set back.
+/// A Lease has such a time after the server's clock was set back.
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_renewed_in_future_expires_after_its_duration() {
     let namespace = Namespace::new();
@@ -118,7 +120,7 @@ async fn lease_renewed_in_future_expires_after_its_duration() {
     let mut entries = namespace.lease("a")["metadata"]["managedFields"].take();
     entries[0]["time"] = "2099-01-01T00:00:00Z".into();
     let changed = Instant::now();
-    // Without our label, so that the cleanup does not delete it.
+    // Remove our label, so that the cleanup does not delete the Lease.
     namespace.patch(
         "a",
         &json!({ "metadata": { "managedFields": entries, "labels": null } }),

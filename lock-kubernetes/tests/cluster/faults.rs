@@ -51,8 +51,8 @@ async fn with_delayed_write<S, F>(
     })
 }
 
-/// A server that is starting denies requests only for a moment, which a test can miss. So here the
-/// permission is removed. A permanent error would end every waiting call.
+/// A starting server denies requests for a moment, and a permanent error would end every waiting
+/// call. A test could miss that moment, so this one removes the permission instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn denial_is_temporary_after_earlier_success_or_outage() {
     let namespace = Namespace::new();
@@ -116,7 +116,7 @@ async fn slow_creation_gets_higher_fence_than_intervening_lease() {
     assert!(later.unwrap() > earlier.unwrap());
 }
 
-/// kube does that by default after a 504.
+/// By default, kube sends a request again after a 504.
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicated_write_counts_once() {
     let namespace = Namespace::new();

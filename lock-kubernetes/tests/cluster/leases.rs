@@ -60,7 +60,7 @@ async fn acquire_takes_two_requests_and_renew_or_release_one() {
         let for_lease = requests.into_iter().filter(|request| request.contains("/leases/a"));
         for_lease.map(|request| request[..3].to_owned()).collect::<Vec<_>>()
     };
-    // Creating a Lease can take two more.
+    // Create the Lease first, because creating it can take two more requests.
     namespace.create_empty_lease("a");
     store.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
     assert_eq!(methods(), ["GET", "PUT"]);

@@ -1,4 +1,4 @@
-//! The smallest Role, and the errors for what is missing.
+//! The minimal Role, and the errors for missing permissions.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -56,7 +56,7 @@ fn example_controller_elects_leader_with_minimal_role() {
             .unwrap()
             .with_file_name("examples");
         let mut command = process::command("sh");
-        // A warning is an unexpected line.
+        // Merge stderr into stdout, so that a warning fails the test as an unexpected line.
         command
             .args(["-c", r#"exec "$0" 2>&1"#])
             .arg(folder.join("controller"))

@@ -1,4 +1,4 @@
-//! One Lease, shared with client-go: a real kube-scheduler.
+//! The store shares a Lease with client-go, in the form of a real kube-scheduler.
 
 use std::time::Instant;
 
@@ -61,7 +61,7 @@ async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
     until_scheduler_leads().await;
     assert!(Instant::now() >= deadline);
 
-    // What our dead holder has left in the Lease does not delay the next takeover.
+    // The fields that our dead holder left in the Lease do not delay the next takeover.
     assert!(request().wait(secs(3)).acquire().await.unwrap_err().is_conflict());
     let stopwatch = Stopwatch::start();
     scheduler.terminate();

@@ -12,7 +12,8 @@ use lock_tests::kubernetes::ApiServer;
 use serde_json::{Value, json};
 use tower::util::MapRequestLayer;
 
-/// For what only has to happen at some time.
+/// The bound for what only has to happen eventually. It is longer than [`lock_tests::TIMEOUT`],
+/// because some tests wait for a cleanup or for a kube-scheduler.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 
@@ -46,7 +47,7 @@ pub(crate) async fn client(config: &Path) -> (kube::Client, Requests) {
 pub(crate) type Request = http::Request<Body>;
 pub(crate) type Response = Result<http::Response<Body>, kube::Error>;
 
-/// Returns a client whose requests go to `proxy`, together with a real client.
+/// Returns a client that passes each request to `proxy`, along with a real client that can send it.
 pub(crate) async fn through<F>(
     config: &Path,
     proxy: impl Fn(kube::Client, Request) -> F + Send + 'static,
@@ -113,7 +114,7 @@ impl Namespace {
         self.kubectl(&["patch", "lease", name, "--type=merge", "-p", &patch.to_string()]);
     }
 
-    /// A store with a client of its own, for an administrator.
+    /// Returns a store with its own client, which has an administrator's permissions.
     pub(crate) async fn store(&self) -> LeaseStore {
         self.store_with(&self.server.admin_config(&self.name)).await.0
     }

@@ -1,4 +1,5 @@
-//! Calls that fit together: for their own keys, for permits, or for one cached result.
+//! Calls that need not wait for each other: they have separate keys, free permits, or one cached
+//! result.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

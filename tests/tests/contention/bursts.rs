@@ -14,12 +14,11 @@ use crate::support::{LONG, Waiter, hold, ms, request, start_waiter};
 
 const RTT: Duration = ms(100);
 const CROWD: usize = 150;
-/// A third of what a burst of waiters needs if each waiter takes a round trip. The rest of it is
-/// room for a busy machine.
+/// A third of the time that the crowd would need if each waiter took its own round trip.
 const BURST_LIMIT: Duration = Duration::from_secs(5);
 const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
 
-/// Connects first, so that the test's time is not spent on that.
+/// Adds the latency after connecting, to keep the test short.
 async fn with_high_latency(topology: Topology) -> Fixture {
     let fixture = Fixture::remote(topology, ms(1)).await;
     fixture.proxies().iter().for_each(|proxy| proxy.set_rtt(RTT));
@@ -80,7 +79,8 @@ async fn waiters_fill_all_free_permits_together() {
 
 #[tokio::test]
 async fn writer_runs_between_earlier_and_later_readers() {
-    // Not in memory, where a writer may get a free lock before anybody who waits.
+    // The in-memory backend is left out, because there a writer may take a free lock ahead of the
+    // waiters.
     for topology in SERVERS {
         let fixture = Fixture::remote(topology, ms(5)).await;
         let (writers, locks) = (fixture.manager(), fixture.another_manager());
@@ -219,7 +219,7 @@ async fn waiter_blocked_on_second_key_delays_no_later_waiter() {
 
 #[tokio::test]
 async fn cached_result_reads_keep_plain_waiters_queue_position() {
-    // Each poll of a waiter on PostgreSQL is like a notification.
+    // On PostgreSQL, a waiter treats each of its polls like a notification.
     let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let replay = || request(locks).run_once(LONG, async { Ok::<_, ()>(()) });
@@ -240,7 +240,11 @@ async fn cached_result_reads_keep_plain_waiters_queue_position() {
         }
     };
     let before = polls();
-    poll_until(replays, eventually("it polls", TIMEOUT, async || polls() >= before + 3)).await;
+    poll_until(
+        replays,
+        eventually("the waiter polls", TIMEOUT, async || polls() >= before + 3),
+    )
+    .await;
     assert_eq!(token(), position);
     drop(holder);
     drop(within(TIMEOUT, "the waiter", refund).await.unwrap());
@@ -255,12 +259,12 @@ async fn multi_key_waiters_all_send_requests_during_outage() {
     until_calls_wait(locks, 3).await;
     let requests = || ["lock:a", "lock:b", "lock:c"].map(|own| proxy.requests_with(own));
     let before = requests();
-    // A server without memory refuses to acquire, as one that is unavailable does, and its proxy
-    // still counts the requests.
+    // A server that is out of memory refuses to acquire, like an unavailable one. Unlike with a
+    // dead server, the proxy can still count the requests.
     fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
     fixture.server().unwrap().cli(&["FLUSHALL"]);
-    let all_ask = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
-    eventually("each call asks the server", TIMEOUT, all_ask).await;
+    let all_send = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
+    eventually("each call sends requests", TIMEOUT, all_send).await;
 }
 
 #[tokio::test]
@@ -306,7 +310,7 @@ async fn concurrent_calls_get_increasing_fences_per_key() {
 async fn conflict_takes_one_round_trip() {
     let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
-    // Loads the script of an old server.
+    // Load the script that older servers need.
     request(locks).run(async {}).await.unwrap();
     fixture
         .server()
@@ -337,7 +341,7 @@ async fn cancelled_acquire_sends_one_release_per_key() {
     for request in requests("second") {
         assert!(request.ttl(LONG).acquire().now_or_never().is_none());
     }
-    // It waits for all releases.
+    // The shutdown waits for all releases.
     locks.shutdown(TIMEOUT).await;
     assert_eq!(fixture.server().unwrap().cli(&["KEYS", "lock:second:*"]), "");
     for key in ["a", "b", "c", "d"] {

@@ -30,7 +30,7 @@ async fn waits(locks: &LockManager, section: &CriticalSection) -> Result<(), Loc
     Ok(())
 }
 
-/// What jobs are run with.
+/// The state that the worker passes to its jobs.
 #[derive(Clone)]
 struct JobState {
     locks: LockManager,
@@ -59,13 +59,13 @@ async fn non_waiting_calls_return_at_once_despite_many_waiters() {
         until_processes_wait(fixture, 1).await;
         let section = CriticalSection::default();
         for locks in [&locks, fixture.manager()] {
-            let error = soon("an answer", fails(locks, &section)).await.unwrap_err();
+            let error = soon("the refusal", fails(locks, &section)).await.unwrap_err();
             assert!(error.is_conflict(), "{error:?}");
-            assert_eq!(soon("an answer", skips(locks, &section)).await.unwrap(), None);
+            assert_eq!(soon("the refusal", skips(locks, &section)).await.unwrap(), None);
             let guard = soon("the refusal", locks.lock("job").try_acquire()).await;
             assert!(guard.unwrap().is_none());
             let now = locks.lock("job").wait(Duration::ZERO).acquire();
-            assert!(soon("an answer", now).await.unwrap_err().is_conflict());
+            assert!(soon("the refusal", now).await.unwrap_err().is_conflict());
         }
         assert!(section.entries().is_empty());
         drop((guard, waiters));
@@ -107,7 +107,7 @@ async fn mixed_policies_run_one_body_at_a_time() {
             while let Some(task) = within(TIMEOUT, "a task ends", tasks.join_next()).await {
                 ran += task.unwrap();
             }
-            assert_eq!(ran, section.entries().len(), "an answer does not say what was run");
+            assert_eq!(ran, section.entries().len(), "the calls misreport which bodies ran");
         }
     })
     .await;
@@ -141,11 +141,11 @@ async fn jobs_and_waiters_both_progress_without_overlap() {
             spawn(async move { worker.run_until(async move { stop.notified().await }).await })
         };
         for number in 0..CALLS {
-            let _outcome = soon("a call is stored or done", enqueues(&state, number))
+            let _outcome = soon("the call runs or is enqueued", enqueues(&state, number))
                 .await
                 .unwrap();
         }
-        eventually("all calls were run", TIMEOUT, async || {
+        eventually("all bodies have run", TIMEOUT, async || {
             state.ran.load(Ordering::SeqCst) >= CALLS as usize
         })
         .await;

@@ -11,8 +11,8 @@ use crate::support::{
 
 const PROCESSES: usize = 4;
 
-/// All holds of four processes with eight tasks each, from when all were there to when the first
-/// stopped.
+/// Runs four processes with eight tasks each. Returns the holds from the period in which all four
+/// were contending.
 async fn contended_holds(hand_off: bool) -> Vec<Hold> {
     let server = RedisServer::start();
     let mut contenders = Vec::new();
@@ -43,7 +43,7 @@ fn counts(holds: &[Hold]) -> Vec<usize> {
     (0..PROCESSES).map(of).collect()
 }
 
-/// How far the counts are apart, in hundredths of the middle one.
+/// Returns the range of the counts, in percent of their mean.
 fn spread(counts: &[usize]) -> usize {
     let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
     100 * (most - least) * counts.len() / counts.iter().sum::<usize>()
@@ -93,8 +93,7 @@ async fn hand_off_keeps_local_order_and_admits_next_process() {
     waiters.extend((0..10).map(|_| start_waiter(request(&one))));
     guard.release().await.unwrap();
     let order = assert_all_acquire(TIMEOUT, waiters.into()).await.entries();
-    // Those of one process keep their order, and the other's caller comes after those who were
-    // there before it.
+    // Waiter 10 belongs to the second process. The others must keep their order.
     let ours: Vec<_> = order.iter().copied().filter(|id| *id != 10).collect();
     assert!(ours.is_sorted(), "{order:?}");
     assert_ne!(order[0], 10, "the later process acquired first");

@@ -45,7 +45,7 @@ async fn foreign_client_cannot_acquire_during_hand_offs() {
         let shared = &shared;
         async move {
             let guard = call.await.unwrap();
-            shared.enter("one of ours");
+            shared.enter("our call");
             tokio::time::sleep(Duration::from_millis(2)).await;
             guard.lease().ensure_held().unwrap();
             shared.leave();
@@ -58,7 +58,7 @@ async fn foreign_client_cannot_acquire_during_hand_offs() {
     tokio::task::spawn_blocking(|| foreign.join().unwrap()).await.unwrap();
 }
 
-/// What all of them want: who is in it, ours or foreign.
+/// The resource that the lock protects. It panics if two holders overlap.
 #[derive(Default)]
 struct Resource {
     inside: Mutex<Option<&'static str>>,
@@ -70,14 +70,14 @@ struct Resource {
 impl Resource {
     fn enter(&self, id: &'static str) {
         let before = self.inside.lock().unwrap().replace(id);
-        assert_eq!(before, None, "{id} is not alone");
+        assert_eq!(before, None, "{id} overlaps with another holder");
     }
 
     fn leave(&self) {
         *self.inside.lock().unwrap() = None;
     }
 
-    /// One that takes the lock over and over, until the end.
+    /// Starts a foreign client that acquires and releases the lock until `end` is set.
     fn foreign_client(self: &Arc<Resource>, server: &Arc<RedisServer>, key: &'static str) -> JoinHandle<()> {
         let (server, shared) = (Arc::clone(server), Arc::clone(self));
         std::thread::spawn(move || {
@@ -88,7 +88,7 @@ impl Resource {
                     std::thread::sleep(Duration::from_millis(1));
                     shared.leave();
                     let deleted = server.cli(&["EVAL", DELETE, "1", key, &token]);
-                    assert_eq!(deleted, "1", "its lock was taken from it");
+                    assert_eq!(deleted, "1", "the foreign client lost its lock");
                     shared.foreign.fetch_add(1, Ordering::SeqCst);
                 }
             }
@@ -109,26 +109,26 @@ async fn foreign_client_and_waiters_both_progress_without_overlap() {
                 while !shared.end.load(Ordering::SeqCst) {
                     let body = async {
                         assert!(current().unwrap().is_held());
-                        shared.enter("one of ours");
+                        shared.enter("our call");
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         shared.leave();
                     };
                     polling_request(&locks).run(body).await.unwrap();
                     shared.ours.fetch_add(1, Ordering::SeqCst);
-                    // A gap, now and then, in which nobody of ours wants it.
+                    // Leave gaps in which none of our calls wants the lock.
                     tokio::time::sleep(Duration::from_millis(30)).await;
                 }
             })
         })
         .collect();
     let foreign = shared.foreign_client(&server, "job");
-    eventually("both go on", TIMEOUT, async || {
+    eventually("both clients make progress", TIMEOUT, async || {
         shared.ours.load(Ordering::SeqCst) > 50 && shared.foreign.load(Ordering::SeqCst) > 10
     })
     .await;
     shared.end.store(true, Ordering::SeqCst);
     for task in ours {
-        within(SOON * 2, "one of ours ends", task).await.unwrap();
+        within(SOON * 2, "our task ends", task).await.unwrap();
     }
     tokio::task::spawn_blocking(|| foreign.join().unwrap()).await.unwrap();
 }
@@ -139,7 +139,7 @@ async fn key_of_wrong_type_fails_all_waiters_and_stays_unchanged() {
     let locks = connect(&server).await;
     server.cli(&["RPUSH", "lock:job", "a"]);
     let calls = (0..20).map(|_| request(&locks).acquire());
-    for result in soon("all are answered", join_all(calls)).await {
+    for result in soon("all calls fail", join_all(calls)).await {
         let error = result.unwrap_err();
         assert!(!error.is_conflict() && !error.is_lost(), "{error:?}");
     }

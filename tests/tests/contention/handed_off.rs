@@ -46,16 +46,16 @@ async fn holds_per_lease(hand_off: bool, waiters: usize, body: Duration) -> Vec<
 async fn lease_serves_at_most_64_holds() {
     let runs = holds_per_lease(true, 300, Duration::ZERO).await;
     assert!(runs.iter().all(|run| *run <= 64), "{runs:?}");
-    // How many fit into the 100 ms of one lease depends on the machine.
-    assert!(runs.len() < 300, "no lease was handed on");
+    // The number of holds that fit into a lease's 100 ms depends on the machine.
+    assert!(runs.len() < 300, "no lease was handed off");
 }
 
 #[tokio::test]
 async fn lease_is_handed_off_for_at_most_100_ms() {
     let runs = holds_per_lease(true, 24, ms(30)).await;
-    // After 30, 60 and 90 ms; not after 120.
+    // The lease is handed off after 30, 60 and 90 ms, but not after 120 ms.
     assert!(runs.iter().all(|run| *run <= 4), "{runs:?}");
-    assert!(runs.len() < 24, "no lease was handed on: {runs:?}");
+    assert!(runs.len() < 24, "no lease was handed off: {runs:?}");
 }
 
 #[tokio::test]
@@ -72,12 +72,13 @@ async fn lease_is_not_handed_off_to_call_after_grant() {
         let guard = hold(&locks).await;
         let got = Instant::now();
         let before = server.get("lock:job");
-        // Who comes within a millisecond still belongs to those who were there.
-        eventually("it is too late", SOON, async || got.elapsed() > ms(1)).await;
+        // A call that starts within a millisecond of the grant still counts as having waited for
+        // it.
+        eventually("a millisecond has passed", SOON, async || got.elapsed() > ms(1)).await;
         let waiters = start_waiter(request(&locks));
         guard.release().await.unwrap();
         let guard = soon("the waiter is served", waiters).await.unwrap();
-        assert_ne!(server.get("lock:job"), before, "the lease was handed on to a newcomer");
+        assert_ne!(server.get("lock:job"), before, "the lease was handed off to a newcomer");
         guard.release().await.unwrap();
     }
 }
@@ -96,7 +97,8 @@ async fn late_call_does_not_inherit_stale_fence_of_cancelled_waiter() {
     until_queued(server, 1).await;
     guard.release().await.unwrap();
     let first = soon("the first waiter", first).await.unwrap();
-    // Somebody else has the lock now. All keys draw their fencing tokens from one stream.
+    // Simulate a data loss after which another caller has the lock. All keys share one fencing
+    // counter.
     server.cli(&["SET", "lock:job", "theirs", "PX", "500"]);
     let fence = other.lock("later").acquire().await.unwrap().lease().fence();
     let newcomer = start_waiter(polling_request(&locks));
@@ -104,8 +106,7 @@ async fn late_call_does_not_inherit_stale_fence_of_cancelled_waiter() {
     assert!(within(TIMEOUT, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 
-/// A lease of `ttl` that was handed off at least three times, its present hold, and calls that wait
-/// behind it.
+/// Returns the guard of a lease that was handed off three times, and the two waiters behind it.
 async fn after_hand_offs(
     server: &RedisServer,
     locks: &LockManager,
@@ -115,7 +116,7 @@ async fn after_hand_offs(
     let short_lease = || request(locks).ttl(ttl).renew_every(ttl / 20);
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < TIMEOUT, "no lease is handed on three times");
+        assert!(start.elapsed() < TIMEOUT, "no lease is handed off three times");
         let guard = hold(&other).await;
         let mut waiters: std::collections::VecDeque<_> = (0..6).map(|_| start_waiter(short_lease())).collect();
         until_queued(server, 1).await;
@@ -129,9 +130,9 @@ async fn after_hand_offs(
         if server.get("lock:job") == token {
             return (guard, waiters.into());
         }
-        // The machine was paused meanwhile, and a new lease was got: once more.
+        // The machine stalled and the lease was replaced, so try again.
         drop((guard, waiters));
-        eventually("all is over", TIMEOUT, async || server.keys().len() <= 1).await;
+        eventually("the lock is free", TIMEOUT, async || server.keys().len() <= 1).await;
     }
 }
 
@@ -146,7 +147,7 @@ async fn handed_off_lease_expires_on_time_when_server_dies() {
     let lease = guard.lease().clone();
     let check = spawn(async move {
         tokio::time::sleep_until((killed + ttl).into()).await;
-        assert!(!lease.is_held(), "held when its ttl {ttl:?} is over");
+        assert!(!lease.is_held(), "the lease is held after its ttl of {ttl:?}");
     });
     let reason = within(ttl + SOON, "the loss", guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Expired);
@@ -194,7 +195,7 @@ async fn handed_off_lease_is_renewed() {
     assert_acquire_in_order(waiters).await;
 }
 
-/// Takes its time to go, and is in the room until then.
+/// Stays in the critical section until its slow `drop` has ended.
 struct SlowDrop(Option<Entry>);
 
 impl SlowDrop {
@@ -253,7 +254,10 @@ async fn hand_off_waits_until_parameters_are_dropped() {
         }
         assert_eq!(section.counts(WAITERS), [1; WAITERS]);
         let leases = tokens.lock().unwrap().len();
-        assert!(fixture.server().is_none() || leases < WAITERS, "no lease was handed on");
+        assert!(
+            fixture.server().is_none() || leases < WAITERS,
+            "no lease was handed off"
+        );
     })
     .await;
 }

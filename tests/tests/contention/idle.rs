@@ -9,11 +9,10 @@ use tokio::time::sleep;
 
 use crate::neighbour::Contender;
 
-/// What is looked at.
+/// The period in which wake-ups are counted.
 const WINDOW: Duration = Duration::from_secs(20);
 
-/// How often each thread of the process went to sleep by itself, and so how often it had been
-/// awake.
+/// Returns each thread's voluntary context switches. A thread makes one after each wake-up.
 fn context_switches(process: u32) -> HashMap<String, u64> {
     let tasks = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
     let of = |task: std::io::Result<std::fs::DirEntry>| {
@@ -35,7 +34,7 @@ async fn assert_idle(url: &str) {
     let mut program = Contender::start(url, true).await;
     program.send("use");
     program.until_line("used").await;
-    // What was begun may come to rest first.
+    // Let the background work of those calls finish.
     sleep(Duration::from_secs(2)).await;
     let start = Instant::now();
     let before = context_switches(program.id());

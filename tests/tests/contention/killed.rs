@@ -1,4 +1,5 @@
-//! Other waiters continue when a process dies, or when the caller that polls for them is cancelled.
+//! Waiters make progress when a process dies, or when the waiter that polls on their behalf is
+//! cancelled.
 
 use std::time::Duration;
 
@@ -76,7 +77,7 @@ async fn waiters_acquire_after_ttl_of_killed_holder() {
     holder.kill();
     let left = server
         .ttl("lock:job")
-        .expect("a dead process leaves its lock to the ttl");
+        .expect("the lock of a dead process stays until it expires");
     assert!(left <= ttl);
     assert!(assert_all_acquire(left + SOON, waiters).await.first_fence() > fence);
 }
@@ -167,7 +168,7 @@ async fn dropping_unpolled_first_waiter_unblocks_others() {
         let others = spawn(assert_all_acquire(TIMEOUT, waiters));
         tokio::time::sleep(ms(100)).await;
         drop(first);
-        within(SOON + DEAD_WAITER_DELAY, "the others go on", others)
+        within(SOON + DEAD_WAITER_DELAY, "the other waiters", others)
             .await
             .unwrap();
     })

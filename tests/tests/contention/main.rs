@@ -1,10 +1,9 @@
-//! High contention on one lock: turns, order, fairness, and the effect of failed or cancelled
-//! waiters.
+//! High contention on one lock: mutual exclusion, order, fairness, and waiters that fail or are
+//! cancelled.
 //!
-//! Written from the outside, as `behaviour` is. "Another process" is another manager where that is
-//! the same to the library, and a real process where something is killed or counted. The documented
-//! time limits have room for a loaded machine on top, and stay far below what the fault would cost
-//! if it were not handled.
+//! "Another process" is another manager where the library cannot tell the difference, and a real
+//! process where a test kills or measures it. Time bounds allow for a busy machine, but stay far
+//! below the delay that the fault would cause if the library did not handle it.
 
 #![allow(
     clippy::unwrap_used,

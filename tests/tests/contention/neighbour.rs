@@ -1,4 +1,4 @@
-//! Other processes that want the same lock.
+//! Child processes that contend for the lock.
 
 use lock_tests::process::{self, Piped};
 use lock_tests::{TIMEOUT, eventually};
@@ -6,10 +6,10 @@ use lock_tests::{TIMEOUT, eventually};
 /// The process of `src/bin/test-child/contend.rs`.
 pub(crate) struct Contender(Piped);
 
-/// One hold of a neighbour. The times are nanoseconds on a clock that all processes share.
+/// One hold of a contender. The times are nanoseconds on a clock that all processes share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hold {
-    /// Which neighbour, by the order in which they were given.
+    /// The contender's index in the argument of [`holds`].
     pub(crate) process: usize,
     pub(crate) fence: u64,
     pub(crate) requested: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Hold {
 }
 
 impl Contender {
-    /// A process with a manager on `url`.
+    /// Starts a process with a manager for `url`.
     pub(crate) async fn start(url: &str, hand_off: bool) -> Contender {
         let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
         command.args(["contend", url, if hand_off { "true" } else { "false" }]);
@@ -31,10 +31,10 @@ impl Contender {
         self.0.write_line(order);
     }
 
-    /// Waits until it says a line that begins like this, and gives the line.
+    /// Waits for a line of output that begins with `start`, and returns it.
     pub(crate) async fn until_line(&self, start: &str) -> String {
         let mut found = None;
-        eventually(&format!("the neighbour says {start}"), TIMEOUT, async || {
+        eventually(&format!("the process prints {start}"), TIMEOUT, async || {
             found = self.0.lines().into_iter().find(|line| line.starts_with(start));
             found.is_some()
         })
@@ -42,14 +42,14 @@ impl Contender {
         found.unwrap()
     }
 
-    /// Waits until its loops have held the lock so many more times. Each number can be waited for
+    /// Waits until the process has held the lock `more` more times. Each value of `more` works only
     /// once.
     pub(crate) async fn until_more_holds(&mut self, more: usize) {
         self.send(&format!("count {more}"));
         self.until_line(&format!("counted {more}.")).await;
     }
 
-    /// Waits until it has the lock that it was told to keep, and gives the fencing token.
+    /// Waits until a `keep` command has acquired its lock, and returns the fencing token.
     pub(crate) async fn until_acquired(&self) -> u64 {
         let line = self.until_line("got ").await;
         line["got ".len()..].parse().unwrap()
@@ -59,7 +59,7 @@ impl Contender {
         self.0.lines().iter().any(|line| line.starts_with("got "))
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.0.kill();
     }
@@ -69,8 +69,8 @@ impl Contender {
     }
 }
 
-/// Stops the loops of all neighbours, and gives all their holds in the order of fencing tokens. Two
-/// of them never overlap.
+/// Stops all contenders, and returns their holds in the order of the fencing tokens. Panics if two
+/// holds overlap.
 pub(crate) async fn holds(contenders: &mut [&mut Contender]) -> Vec<Hold> {
     for contender in contenders.iter_mut() {
         contender.send("stop");
@@ -82,10 +82,10 @@ pub(crate) async fn holds(contenders: &mut [&mut Contender]) -> Vec<Hold> {
     }
     holds.sort_by_key(|hold| hold.fence);
     for pair in holds.windows(2) {
-        assert!(pair[0].fence < pair[1].fence, "one fence twice: {pair:?}");
+        assert!(pair[0].fence < pair[1].fence, "a fencing token repeats: {pair:?}");
         assert!(
             pair[0].ended <= pair[1].began,
-            "two at once, or fences out of order: {pair:?}"
+            "holds overlap, or their fencing tokens are out of order: {pair:?}"
         );
     }
     holds

@@ -11,10 +11,10 @@ use crate::support::{
     until_processes_wait,
 };
 
-/// What a waiter asks for, and the ttl in it.
+/// A function that sets a waiter's options, and the ttl that it sets.
 type Options = (fn(LockRequest) -> LockRequest, Duration);
 
-/// Different wishes, next to each other in every order.
+/// Each waiter differs from its predecessor in another way.
 const OPTIONS: &[Options] = &[
     (|lock| lock.ttl(ms(2000)), ms(2000)),
     (|lock| lock.ttl(ms(2000)).never_renew(), ms(2000)),
@@ -82,7 +82,7 @@ async fn waiters_lease_soon_reaches_its_full_ttl() {
         for (number, call) in waiters.into_iter().enumerate() {
             let guard = soon("the next is served", call).await.unwrap();
             let ttl = if number == 2 { ttl / 3 } else { ttl };
-            eventually("it has its whole ttl", SOON, async || {
+            eventually("the lease has its full ttl", SOON, async || {
                 guard.lease().remaining() > ttl * 3 / 4
             })
             .await;
@@ -106,7 +106,7 @@ async fn unrenewed_lease_gets_full_ttl_after_long_wait() {
             let guard = soon("it is served", waiters).await.unwrap();
             let valid_until = Instant::now() + guard.lease().remaining();
             let short = (ended + ttl - drift(ttl)).saturating_duration_since(valid_until);
-            assert!(short < ttl / 10, "{short:?} of its {ttl:?} were gone before it began");
+            assert!(short < ttl / 10, "the lease lacks {short:?} of {ttl:?}");
             guard.release().await.unwrap();
         }
     })
@@ -124,10 +124,15 @@ async fn unrenewed_lease_expires_despite_renewing_previous_holder() {
         let never = start_waiter(request(&locks).ttl(ttl).never_renew());
         let behind = start_waiter(request(&locks).ttl(ttl));
         guard.release().await.unwrap();
-        soon("the one before", before).await.unwrap().release().await.unwrap();
-        let never = soon("the one", never).await.unwrap();
+        soon("the previous waiter", before)
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+        let never = soon("the waiter without renewal", never).await.unwrap();
         let began = Instant::now();
-        let behind = within(ttl + SOON, "the one behind", behind).await.unwrap();
+        let behind = within(ttl + SOON, "the next waiter", behind).await.unwrap();
         assert!(began.elapsed() >= ttl / 2, "after {:?}", began.elapsed());
         assert!(!never.lease().is_held(), "two hold the lock");
         assert_eq!(soon("the loss", never.lease().lost()).await, LostReason::Expired);
@@ -149,18 +154,18 @@ async fn max_hold_counts_from_start_of_own_hold() {
         guard.release().await.unwrap();
         let mut ended = Instant::now();
         for call in before {
-            let guard = soon("one before", call).await.unwrap();
+            let guard = soon("a previous waiter", call).await.unwrap();
             tokio::time::sleep(ms(25)).await;
             ended = Instant::now();
             guard.release().await.unwrap();
         }
-        let limited = soon("the limited one", limited).await.unwrap();
+        let limited = soon("the waiter with max_hold", limited).await.unwrap();
         let reason = within(max_hold + SOON, "the loss", limited.lease().lost()).await;
         assert_eq!(reason, LostReason::MaxHold);
         let held = ended.elapsed();
         assert!(held >= max_hold - ms(1), "lost after {held:?}");
         drop(limited);
-        drop(soon("the one behind", behind).await.unwrap());
+        drop(soon("the next waiter", behind).await.unwrap());
     })
     .await;
 }
@@ -174,8 +179,13 @@ async fn waiter_does_not_inherit_max_hold() {
         until_processes_wait(&fixture, 1).await;
         let free = start_waiter(request(&locks).ttl(ms(1000)));
         guard.release().await.unwrap();
-        soon("the limited one", limited).await.unwrap().release().await.unwrap();
-        let free = soon("the free one", free).await.unwrap();
+        soon("the waiter with max_hold", limited)
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+        let free = soon("the waiter without max_hold", free).await.unwrap();
         let start = Instant::now();
         eventually("the other's max_hold is over", TIMEOUT, async || {
             free.lease().ensure_held().unwrap();
@@ -196,10 +206,10 @@ async fn hold_at_least_also_blocks_local_waiters() {
         let keeps = start_waiter(request(&locks).hold_at_least(least));
         let same = start_waiter(request(&locks));
         guard.release().await.unwrap();
-        let before = soon("the one before", before).await.unwrap();
+        let before = soon("the previous waiter", before).await.unwrap();
         let ended = Instant::now();
         before.release().await.unwrap();
-        let keeps = soon("the one that keeps it", keeps).await.unwrap();
+        let keeps = soon("the waiter with hold_at_least", keeps).await.unwrap();
         let other = start_waiter(request(fixture.manager()));
         keeps.release().await.unwrap();
         let next = futures_util::future::select(same, other);
@@ -228,8 +238,8 @@ async fn waiter_does_not_inherit_hold_at_least() {
         for call in waiters.drain(..) {
             soon("the next", call).await.unwrap().release().await.unwrap();
         }
-        // Not immediately: for a moment, the lock can belong to a queue position of these callers
-        // that nobody needs any more.
+        // The call needs a short wait, because the lock may briefly be reserved for a queue
+        // position that no waiter uses any more.
         let free = locks.lock("job").ttl(LONG).wait(ms(100)).acquire().await;
         assert!(free.is_ok(), "the lock is kept: {free:?}");
     })

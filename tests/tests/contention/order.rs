@@ -40,13 +40,14 @@ async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
                     }
                 }
             });
-            // A holder that has not waited deletes the lock first, and looks for waiters then.
+            // Force the release, because a holder that never waited deletes its lock before it
+            // checks for waiters.
             assert!(two.force_release("job").await.unwrap());
             drop(guard);
             let first = within(TIMEOUT, "the waiter", waiters).await.unwrap().unwrap();
             let fence = first.fence();
             first.release().await.unwrap();
-            assert!(within(TIMEOUT, "the other one", comes_later).await.unwrap() > fence);
+            assert!(within(TIMEOUT, "the later call", comes_later).await.unwrap() > fence);
         }
     }
 }
@@ -69,7 +70,7 @@ async fn reacquiring_holder_queues_behind_waiters() {
         let mut waiters: Vec<_> = (0..WAITERS).map(|_| start_waiter(request(&locks))).collect();
         until_processes_wait(fixture, 1).await;
         guard.release().await.unwrap();
-        // Nobody who waits was polled since, so none can have gone already.
+        // No waiter has been polled since the release, so none has finished.
         waiters.push(start_waiter(request(&locks)));
         assert_acquire_in_order(waiters).await;
     })
@@ -86,8 +87,8 @@ async fn try_acquire_does_not_overtake_waiter() {
         until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
         for other in [&locks, fixture.another_manager()] {
-            let now = soon("an answer", other.lock("job").try_acquire()).await.unwrap();
-            assert!(now.is_none(), "it was given {now:?} before one who waited");
+            let now = soon("the refusal", other.lock("job").try_acquire()).await.unwrap();
+            assert!(now.is_none(), "{now:?} overtook the waiter");
         }
         let guard = soon("the waiter is served", waiters).await.unwrap();
         guard.release().await.unwrap();

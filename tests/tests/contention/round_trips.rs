@@ -9,7 +9,7 @@ use lock_tests::{Fixture, Topology};
 
 use crate::support::{LONG, ms};
 
-/// So long that the time of a call, divided by it, is a count.
+/// This is long enough that a call's duration, divided by it, gives the number of round trips.
 const RTT: Duration = ms(100);
 
 async fn on_each_server(test: impl AsyncFn(&Fixture)) {

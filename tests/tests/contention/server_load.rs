@@ -7,11 +7,10 @@ use lock_tests::{Fixture, RedisServer};
 
 use crate::support::{LONG, connect, hold, manager, polling_request, request, start_waiter, until_queued};
 
-/// What is looked at.
+/// The period in which scripts are counted.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// How many scripts the server ran since this was asked last. (It is asked over another connection,
-/// by other commands.)
+/// Returns how many scripts the server has run since the last call, and resets the count.
 fn scripts(server: &RedisServer) -> u64 {
     let stats = server.cli(&["INFO", "commandstats"]);
     server.cli(&["CONFIG", "RESETSTAT"]);
@@ -23,7 +22,7 @@ fn scripts(server: &RedisServer) -> u64 {
     stats.lines().filter_map(calls).sum()
 }
 
-/// The scripts that so many waiters cost, from before they come until they have waited for a while.
+/// Returns how many scripts this many waiters cause while they queue and then wait for [`WINDOW`].
 async fn cost(server: &RedisServer, waiters: usize, request: &LockRequest) -> u64 {
     scripts(server);
     let waiters: Vec<_> = (0..waiters).map(|_| start_waiter(request.clone())).collect();
@@ -44,7 +43,7 @@ async fn script_count_does_not_grow_with_waiters() {
     for request in [request(&locks), polling_request(&locks)] {
         let one = cost(&server, 5, &request).await;
         let many = cost(&server, 500, &request).await;
-        // By default one waiter looks again each 20 to 500 ms.
+        // With the default backoff, one waiter polls every 20 to 500 ms.
         assert!(many <= one + 60, "{one} scripts with 5 waiters, {many} with 500");
     }
 }
@@ -69,7 +68,7 @@ async fn scripts_per_acquire_stay_bounded_under_contention() {
 async fn uncontended_call_does_not_write_to_wait_queue() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
-    // Until the scripts are known, and the connections are there.
+    // Load the scripts and open the connections.
     for _ in 0..10 {
         locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
     }
@@ -78,7 +77,7 @@ async fn uncontended_call_does_not_write_to_wait_queue() {
         locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
     }
     let stats = server.cli(&["INFO", "commandstats"]);
-    // The script of a release only looks for a waiter.
+    // The release script only reads the wait queue.
     assert!(stats.contains("cmdstat_zrange:"), "{stats}");
     assert!(
         !stats.contains("cmdstat_zadd:") && !stats.contains("cmdstat_zrem:"),

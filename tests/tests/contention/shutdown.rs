@@ -13,9 +13,9 @@ use crate::support::{
 
 const MANY: usize = 200;
 
-/// All of them are told immediately that the manager shuts down.
+/// Asserts that all waiters fail at once with `ShutDown`.
 async fn assert_all_refused(waiters: Vec<Waiter>) {
-    let results = soon("all are answered", join_all(waiters)).await;
+    let results = soon("all waiters fail", join_all(waiters)).await;
     for result in results {
         let error = result.unwrap_err();
         assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
@@ -40,17 +40,22 @@ async fn shutdown_lets_running_body_finish_and_admits_no_waiter() {
             until_processes_wait(&fixture, 1).await;
             let waiters: Vec<_> = (0..MANY).map(|_| start_waiter(request(&locks))).collect();
             guard.release().await.unwrap();
-            soon("the first is in", inside.notified()).await;
+            soon("the first body starts", inside.notified()).await;
             let mut ends = Box::pin(locks.shutdown(LONG));
             assert!(
                 tokio::time::timeout(ms(100), ends.as_mut()).await.is_err(),
-                "a body still runs"
+                "the shutdown did not wait for the body"
             );
             assert_all_refused(waiters).await;
             open.notify_one();
             within(SOON * 2, "the shutdown ends", ends).await;
         };
-        let (first, ()) = within(TIMEOUT, "all is over", futures_util::future::join(first, rest)).await;
+        let (first, ()) = within(
+            TIMEOUT,
+            "the body and the shutdown",
+            futures_util::future::join(first, rest),
+        )
+        .await;
         first.unwrap();
         assert_eq!(section.entries(), [0]);
         assert!(fixture.manager().inspect("job").await.unwrap().is_none());
@@ -96,18 +101,14 @@ async fn shutdown_during_hand_offs_leaves_lock_free() {
                 })
             })
             .collect();
-        eventually("they take turns", TIMEOUT, async || section.entries().len() > 200).await;
-        within(SOON * 2, "it shuts down", locks.shutdown(Duration::from_secs(5))).await;
+        eventually("the tasks take turns", TIMEOUT, async || section.entries().len() > 200).await;
+        within(SOON * 2, "the shutdown", locks.shutdown(Duration::from_secs(5))).await;
         let entries = section.entries().len();
         assert!(fixture.manager().inspect("job").await.unwrap().is_none());
         for task in tasks {
             soon("a task is refused", task).await.unwrap();
         }
-        assert_eq!(
-            section.entries().len(),
-            entries,
-            "somebody got the lock after the shutdown"
-        );
+        assert_eq!(section.entries().len(), entries, "a call acquired after the shutdown");
         hold(fixture.manager()).await.release().await.unwrap();
     })
     .await;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::support::{LONG, hold, ms, request, start_waiter};
 
-/// Runs `call` in a loop, and counts its ends.
+/// Runs `call` in a loop, and counts how often it has finished.
 async fn run_forever<F: Future>(ends: &AtomicUsize, call: impl Fn() -> F) {
     loop {
         call().await;
@@ -153,7 +153,8 @@ async fn later_reader_does_not_inherit_position_of_cancelled_reader() {
         until_calls_wait(1).await;
         let writer = start_waiter(request(writers));
         until_calls_wait(2).await;
-        // The order of the server counts whole milliseconds, and the time that a request takes.
+        // Leave a gap, because the server orders waiters by whole milliseconds and requests take
+        // time.
         sleep(ms(300)).await;
         let late = reader();
         until_calls_wait(3).await;
@@ -180,7 +181,7 @@ async fn try_acquire_cannot_slip_between_release_and_waiter() {
             loop {
                 assert!(
                     near.lock("job").try_acquire().await.unwrap().is_none(),
-                    "it has passed the waiter"
+                    "the call overtook the waiter"
                 );
             }
         };
@@ -213,7 +214,7 @@ async fn polling_foreign_client_gets_turns_in_empty_namespace() {
         poll_until(join_all(callers), async {
             until_busy(ends).await;
             assert_eq!(server.cli(&["KEYS", "*"]).contains(":gap:"), turns.is_none());
-            // As `Lock` of redis-py does.
+            // Poll as the `Lock` class of redis-py does.
             let poll = async {
                 while turns.is_none() && server.cli(&["SET", "job", "theirs", "NX", "PX", "100"]) != "OK" {
                     sleep(ms(90)).await;
@@ -233,7 +234,7 @@ async fn process_does_not_acquire_in_gap_left_for_pollers() {
     let holder = hold(&locks).await;
     let _waiter = start_waiter(request(&others));
     until_waited_for(&locks, "job").await;
-    // A gap that outlasts the test.
+    // Add a gap for pollers that outlasts the test.
     let queue = server.cli(&["KEYS", "*waiters*"]);
     server.cli(&["ZADD", &queue, "0", "gap\n9999999999999 0 0 0 0 "]);
     holder.release().await.unwrap();
@@ -285,7 +286,7 @@ async fn conflict_does_not_name_reader_that_has_released() {
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
     proxy.set_rtt(ms(80));
     let _patient = start_waiter(request(&writers));
-    // It times out between the first and the second reply to the other writer.
+    // This call times out between the first and the second reply to the other writer.
     let error = request(&writers).wait(ms(120)).acquire().await.unwrap_err();
     assert!(!error.to_string().contains("gone"), "{error}");
 }

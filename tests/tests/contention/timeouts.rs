@@ -12,10 +12,10 @@ use crate::support::{
     until_processes_wait,
 };
 
-/// How late a conflict may come.
+/// The longest that a conflict may come after its deadline.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Waits for a lock that stays taken. The conflict comes on time.
+/// Waits for a lock that stays held, and asserts that the conflict comes on time.
 async fn assert_times_out(request: LockRequest, wait: Duration) {
     let begun = Instant::now();
     let error = within(wait + SECOND, "the conflict", request.wait(wait).acquire())
@@ -23,7 +23,7 @@ async fn assert_times_out(request: LockRequest, wait: Duration) {
         .unwrap_err();
     let took = begun.elapsed();
     assert!(error.is_conflict(), "{error:?}");
-    assert!(took >= wait, "it gave up after {took:?}, and was to wait {wait:?}");
+    assert!(took >= wait, "the call timed out after {took:?} instead of {wait:?}");
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn thousand_waiters_time_out_punctually_and_leave_no_keys() {
         // grant it the lock.
         until_processes_wait(&fixture, 0).await;
         guard.release().await.unwrap();
-        assert!(soon("a look", locks.inspect("job")).await.unwrap().is_none());
+        assert!(soon("inspect", locks.inspect("job")).await.unwrap().is_none());
         until_cleaned_up(&fixture).await;
         hold(&locks).await.release().await.unwrap();
     })
@@ -66,7 +66,7 @@ async fn thousand_cancelled_waiters_leave_no_keys() {
         let waiters: Vec<_> = (0..1000).map(|_| start_waiter(request(&locks))).collect();
         until_processes_wait(&fixture, 1).await;
         drop(waiters);
-        // The line does not outlive the last who stood in it, although the lock is still held.
+        // The process leaves the wait queue with its last waiter, although the lock is still held.
         until_processes_wait(&fixture, 0).await;
         guard.release().await.unwrap();
         until_cleaned_up(&fixture).await;

@@ -12,7 +12,7 @@ use crate::support::{CriticalSection, LONG, each_hand_off_setting, manager};
 const TASKS: usize = 64;
 const TURNS: usize = 5;
 
-/// How a body ends, by its number; the last way is that its caller drops it, who is told when.
+/// Depending on `number`, returns at once, yields, panics, or asks its caller to drop it.
 async fn end(number: usize, drop_me: &Notify) {
     match number % 4 {
         0 => {}
@@ -25,7 +25,7 @@ async fn end(number: usize, drop_me: &Notify) {
     }
 }
 
-/// Tasks on these managers, each with its turns.
+/// Spreads [`TASKS`] tasks over the managers, and asserts that each holds the lock [`TURNS`] times.
 async fn assert_all_tasks_take_turns(managers: &[LockManager]) {
     let section = CriticalSection::default();
     let tasks: Vec<_> = (0..TASKS)

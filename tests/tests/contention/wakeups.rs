@@ -1,4 +1,4 @@
-//! A lost wake-up only delays a waiter until its next re-check, and an expiry needs no wake-up.
+//! A lost wake-up delays a waiter only until its next poll, and an expiry needs no wake-up.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::support::{
     LONG, Waiter, assert_all_acquire, connect, drift, hold, ms, polling_request, request, start_waiter, until_queued,
 };
 
-/// A wait without a wake-up: half a second, the usual re-check, and room for a loaded machine.
+/// The default backoff of at most 500 ms, plus an allowance for a busy machine.
 const RECHECK: Duration = Duration::from_secs(3);
 
 /// Returns a holder that is connected directly, and five waiters behind a proxy.
@@ -151,11 +151,11 @@ async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
         holder.kill();
         let left = server.ttl("lock:job").unwrap();
         let free = Instant::now() + left;
-        let guard = within(left + SOON, "the expiry wakes", waiters).await.unwrap();
+        let guard = within(left + SOON, "the waiter", waiters).await.unwrap();
         late.push(Instant::now().saturating_duration_since(free));
         guard.release().await.unwrap();
     }
-    // One that a busy machine delays is no evidence; all are.
+    // A busy machine may delay any one round, so the fastest round counts.
     assert!(late.iter().min().unwrap() < &ms(250), "{late:?}");
 }
 
@@ -173,7 +173,7 @@ async fn waiter_wakes_at_expiry_of_holder_that_acquired_meanwhile() {
     holder.until_acquired().await;
     holder.kill();
     let left = server.ttl("lock:job").unwrap();
-    drop(within(left + SOON, "the expiry wakes", waiters).await.unwrap());
+    drop(within(left + SOON, "the waiter", waiters).await.unwrap());
 }
 
 #[tokio::test]
@@ -198,9 +198,7 @@ async fn waiter_wakes_at_expiry_without_active_expiry_on_server() {
     let ttl = ms(1200);
     let _holder = request(&holder).ttl(ttl).never_renew().acquire().await.unwrap();
     let waiters = start_waiter(request(&locks));
-    let guard = within(ttl + SOON, "a timer of its own wakes it", waiters)
-        .await
-        .unwrap();
+    let guard = within(ttl + SOON, "the waiter", waiters).await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -212,7 +210,7 @@ async fn waiter_does_not_acquire_while_holder_keeps_renewing() {
     let guard = holder.lock("job").ttl(ttl).acquire().await.unwrap();
     let mut waiters = start_waiter(request(&locks));
     let early = tokio::time::timeout(ttl * 3, &mut waiters).await;
-    assert!(early.is_err(), "it was let in beside a holder");
+    assert!(early.is_err(), "the waiter acquired a held lock");
     guard.lease().ensure_held().unwrap();
     guard.release().await.unwrap();
     let guard = within(SOON, "the waiter is woken", waiters).await.unwrap();
@@ -232,5 +230,5 @@ async fn release_wakes_waiter_in_namespace_with_space() {
     let waiters = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
     until_waited_for(&holder, "job").await;
     guard.release().await.unwrap();
-    drop(within(SOON, "it is woken", waiters).await.unwrap().unwrap());
+    drop(within(SOON, "the waiter", waiters).await.unwrap().unwrap());
 }

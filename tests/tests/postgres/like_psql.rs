@@ -349,7 +349,7 @@ fn certificates_from_postgresql_manual_work_like_psql() {
     setup.both_connect(&["postgres://…?sslmode=require&ssl_max_protocol_version=TLSv1.2"]);
 
     let client = setup.as_in_the_manual("client", "certified", Some("root"));
-    setup.as_in_the_manual("stranger", "certified", Some("namesake"));
+    setup.as_in_the_manual("untrusted", "certified", Some("namesake"));
     setup.openssl("pkey -in client.key -outform DER -out client.der");
     setup.both_connect(&[
         "postgres://certified@localhost:P/shop?sslcert=~/client.crt&sslkey=~/client.der",
@@ -359,8 +359,8 @@ fn certificates_from_postgresql_manual_work_like_psql() {
     setup.both_fail(&[
         "postgres://certified@localhost:P/shop",
         "postgres://certified@localhost:P/shop?sslcert=~/client.crt",
-        "postgres://certified@localhost:P/shop?sslcert=~/client.crt&sslkey=~/stranger.key",
-        "postgres://certified@localhost:P/shop?sslcert=~/stranger.crt&sslkey=~/stranger.key",
+        "postgres://certified@localhost:P/shop?sslcert=~/client.crt&sslkey=~/untrusted.key",
+        "postgres://certified@localhost:P/shop?sslcert=~/untrusted.crt&sslkey=~/untrusted.key",
     ]);
     setup.write(".postgresql/postgresql.crt", &client.certificate);
     setup.write(".postgresql/postgresql.key", &client.key);

@@ -42,7 +42,7 @@ async fn uncontended_call_uses_fast_path_procedure() {
         );
         let try_acquire = async || fixture.manager().lock("a").ttl(LONG).try_acquire().await.unwrap();
 
-        // A search for holders that was slow is left to `acquire`.
+        // After a slow search for holders, the fast path falls back to the function `acquire`.
         replace("is_slow_search(started timestamptz) RETURNS boolean", "true");
         assert!(try_acquire().await.is_none());
         replace("is_slow_search(started timestamptz) RETURNS boolean", "false");
@@ -149,13 +149,14 @@ async fn statements_are_pipelined_at_high_latency() {
         spawn(locks.lock(key).acquire());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    eventually("the second is sent", TIMEOUT, async || {
+    eventually("the second request is sent", TIMEOUT, async || {
         proxy.requests_with("lock:second") > 0
     })
     .await;
 }
 
-/// A waiter that asks while a short body runs needs that refusal, and then a second round trip.
+/// A request that is sent while a short body runs would be refused, and the waiter would need a
+/// second one.
 #[tokio::test]
 async fn distant_waiter_behind_short_body_sends_one_request() {
     const CALLS: usize = 30;
@@ -204,7 +205,7 @@ async fn waiters_and_refused_calls_write_nothing() {
     let next_id = || server.sql("SELECT pg_snapshot_xmax(pg_current_snapshot())");
     let (before, requests) = (next_id(), proxy.requests_with(r#"[{"#));
     assert!(is_taken(&locks, "a").await);
-    eventually("the waiters ask again", TIMEOUT, async || {
+    eventually("the waiters poll", TIMEOUT, async || {
         proxy.requests_with(r#"[{"#) > requests + 8
     })
     .await;
@@ -231,7 +232,7 @@ async fn old_snapshot_causes_warning_but_no_long_scan() {
     )
     .await;
     for _ in 0..2 {
-        // What so many uses leave, and the ids of some of their transactions.
+        // Simulate the dead rows that this many uses leave, and some of their transaction ids.
         server.sql(&format!(
             "INSERT INTO distributed_lock.holder SELECT 'lock:a', gen_random_uuid(), '', 'exclusive', \
              distributed_lock.epoch_us(now()), 1, false, now() FROM generate_series(1, {USES}); DELETE FROM distributed_lock.holder"

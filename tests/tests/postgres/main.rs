@@ -1,5 +1,5 @@
-//! What only PostgreSQL has: tied transactions, its schema, its faults. The suites for every
-//! backend run on it, too.
+//! Tests that only PostgreSQL needs: tied transactions, its schema, and its faults. The suites for
+//! all backends also run on it.
 
 #![allow(
     clippy::unwrap_used,

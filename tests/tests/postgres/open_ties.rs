@@ -1,5 +1,5 @@
-//! A tied transaction that outlives its lease is named to the calls that it blocks, which may run
-//! in that same transaction.
+//! A tied transaction may stay open after its lease has ended. The calls that it blocks must name
+//! it, because they may be running inside that same transaction.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -61,8 +61,8 @@ async fn book_or_fail(locks: &LockManager, transaction: &Transaction) -> Result<
     Ok(())
 }
 
-/// Also installs a subscriber for the process. Otherwise `tracing` could cache that nobody wants
-/// the event, if a test without a subscriber reached it first.
+/// Returns an empty recorder. Also installs a global subscriber, because `tracing` would cache the
+/// event as disabled if a test without a subscriber reached it first.
 fn new_traces() -> Traces {
     Traces::of_process();
     Traces::default()

@@ -195,7 +195,7 @@ async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     let database = lock_test_postgres::TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
-    // No release gets through.
+    // Turn every release into a no-op, so that the lock of the lost reply stays.
     database.sql("CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb RETURN NULL::jsonb");
     database.sql(
         "CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(INOUT batch text, lock_name text, released uuid, \
@@ -228,7 +228,7 @@ async fn write_survives_lock_timeout_of_previous_statement() {
 }
 
 /// A request gives up after a second if another one for its key is still running, for example
-/// because the disk has stalled. The operation has more time than that.
+/// because the disk has stalled. An admin operation must retry it.
 #[tokio::test]
 async fn admin_operations_outlast_slow_request_for_same_key() {
     each_way(async |fixture| {

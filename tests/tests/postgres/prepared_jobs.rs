@@ -18,14 +18,14 @@ async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, id: u32, text:
     Ok(())
 }
 
-async fn store(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
+async fn enqueue(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
     let transaction = session(fixture.url(), "BEGIN ISOLATION LEVEL SERIALIZABLE").await;
-    let call = PreparedJob::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
+    let job = PreparedJob::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
     transaction
-        .query_typed(PreparedJob::SQL, &[(&call.value(), Type::TEXT)])
+        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
         .await
         .unwrap();
-    (transaction, call.ticket())
+    (transaction, job.ticket())
 }
 
 #[tokio::test]
@@ -33,9 +33,9 @@ async fn job_runs_only_after_commit_and_delays_no_other() {
     each_way(async |fixture| {
         let (locks, sent) = (fixture.another_manager(), Sent::default());
         let scene = async {
-            let (open, lost) = store(&fixture, &sent, "rolled back").await;
-            let late = store(&fixture, &sent, "late").await;
-            for (transaction, ticket) in [store(&fixture, &sent, "early").await, late] {
+            let (open, lost) = enqueue(&fixture, &sent, "rolled back").await;
+            let late = enqueue(&fixture, &sent, "late").await;
+            for (transaction, ticket) in [enqueue(&fixture, &sent, "early").await, late] {
                 transaction.batch_execute("COMMIT").await.unwrap();
                 let outcome = within(5 * SECOND, "the job", locks.queue().wait(ticket)).await;
                 assert_eq!(outcome.unwrap(), JobOutcome::Done);
@@ -56,7 +56,7 @@ async fn prepared_jobs_keep_order_and_can_be_cancelled() {
         let (locks, sent, mut tickets) = (fixture.manager(), Sent::default(), Vec::new());
         let guard = hold(locks, "mail:1:send").await;
         for text in ["1", "cancelled", "3"] {
-            let (transaction, ticket) = store(&fixture, &sent, text).await;
+            let (transaction, ticket) = enqueue(&fixture, &sent, text).await;
             transaction.batch_execute("COMMIT").await.unwrap();
             tickets.push(ticket);
             if text == "1" {
@@ -66,7 +66,7 @@ async fn prepared_jobs_keep_order_and_can_be_cancelled() {
         assert_eq!(locks.queue().cancel(tickets[1]).await.unwrap(), Cancellation::Cancelled);
         drop(guard);
         let worker = locks.worker().state(locks.clone()).state(sent.clone());
-        within(TIMEOUT, "the calls", worker.run_until(locks.queue().wait(tickets[2])))
+        within(TIMEOUT, "the jobs", worker.run_until(locks.queue().wait(tickets[2])))
             .await
             .unwrap();
         assert_eq!(*sent.lock().unwrap(), ["1", "2", "3"]);

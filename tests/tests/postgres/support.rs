@@ -11,18 +11,18 @@ use tokio_postgres::{Client, Error, NoTls};
 
 /// The name that `schema.rs` uses for [`TIMEOUT`].
 pub(crate) const SOON: Duration = TIMEOUT;
-/// A time that no test lives to see.
+/// A ttl or a wait that outlasts every test.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs the test directly, and behind PgBouncer.
+/// Runs `test` with direct connections, and again behind PgBouncer.
 pub(crate) async fn each_way(test: impl AsyncFn(Fixture)) {
     test(Fixture::postgres().await).await;
     println!("behind PgBouncer");
     test(Fixture::pgbouncer().await).await;
 }
 
-/// The same with a server that the test may break. The test gets the URL.
+/// Like [`each_way`], but with a private server that the test may break, and the URL to connect to.
 pub(crate) async fn each_way_to_own_server(test: impl AsyncFn(&mut PostgresServer, &str)) {
     for is_pooled in [false, true] {
         println!("behind PgBouncer: {is_pooled}");
@@ -52,7 +52,7 @@ pub(crate) async fn until_waiting(locks: &LockManager, key: &str, count: u64) {
     .await;
 }
 
-/// Opens a connection of the user, and runs these statements.
+/// Opens a connection as the application would, and runs these statements.
 pub(crate) async fn session(url: &str, statements: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
     spawn(connection);

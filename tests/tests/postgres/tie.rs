@@ -1,4 +1,4 @@
-//! A tied transaction commits only if nobody has taken its lease over.
+//! A tied transaction commits only if no other caller has taken over its lock.
 
 use lock_runtime::LockManager;
 use lock_runtime::postgres::Tie;

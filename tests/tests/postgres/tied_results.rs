@@ -78,7 +78,7 @@ async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
         };
         locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();
         let optional = async {
-            // It would be read as `None`.
+            // `()` would be read back as `None`.
             assert_says(
                 &Tie::current()?.with_result(&()).unwrap_err(),
                 "cannot be read as its type",

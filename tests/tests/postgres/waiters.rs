@@ -51,8 +51,8 @@ async fn killed_waiters_lose_their_positions_together() {
         let guard = hold(fixture.manager(), "a").await;
         let waiters = [(); 5].map(|()| {
             let mut child = command(env!("CARGO_BIN_EXE_test-child"));
-            // A short ttl: the server may run the last request of a killed process after the
-            // release, and grant it.
+            // The ttl is short, because the server may run the last request of a killed process
+            // after the release, and grant it.
             child.args(["lock", "hold", fixture.url(), "a", "1000"]);
             Piped::spawn(child)
         });
@@ -63,7 +63,8 @@ async fn killed_waiters_lose_their_positions_together() {
     .await;
 }
 
-/// The median time from a release to the waiter's lease. The waiter's own timer never helps.
+/// Returns the median time from a release to the waiter's grant. The waiter's backoff is too long
+/// to help.
 async fn delay(fixture: &Fixture, waiter: &LockManager) -> Duration {
     let mut delays = Vec::new();
     for _ in 0..5 {

@@ -4,7 +4,7 @@
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager};
 
-/// A function by the name of `job`.
+/// Defines and calls a function named `job`.
 async fn weekly(locks: &LockManager) -> Result<Outcome<u8>, LockError> {
     #[lock_runtime::distributed_lock(key = "job", on_conflict = "queue", manager = locks)]
     async fn job(#[state] locks: &LockManager) -> Result<Outcome<u8>, LockError> {
@@ -14,7 +14,7 @@ async fn weekly(locks: &LockManager) -> Result<Outcome<u8>, LockError> {
     job(locks).await
 }
 
-/// Another one in the same module.
+/// Defines and calls a second function with the same path.
 async fn monthly(locks: &LockManager) -> Result<Outcome<u8>, LockError> {
     #[lock_runtime::distributed_lock(key = "job", on_conflict = "queue", manager = locks)]
     async fn job(#[state] locks: &LockManager) -> Result<Outcome<u8>, LockError> {

@@ -15,7 +15,7 @@ const PROCESSES: usize = 4;
 const TASKS: usize = 16;
 /// Short, so that the loss of a process costs the others little time.
 const TTL: Duration = Duration::from_secs(1);
-/// The lock and the counter that half of all tasks want.
+/// The key of the lock, and of the counter, that half of all tasks use.
 const HOT: &str = "one";
 
 /// The process of `src/bin/test-child/lock.rs`.
@@ -46,14 +46,14 @@ impl Child {
         self.0.line()
     }
 
-    /// SIGSTOP; returns when every thread of it is paused.
+    /// Sends SIGSTOP, and waits until all threads are paused.
     fn pause(&self) {
         self.0.pause();
         let is_paused = || platform::is_paused(self.0.id());
         eventually_blocking("the process is paused", TIMEOUT, is_paused);
     }
 
-    /// Ends its standard input, waits until it is gone, and gives what it said since the last
+    /// Closes the standard input and waits for the exit. Returns the output since the last
     /// [`Child::line`].
     fn finish(self) -> String {
         let (status, lines) = self.0.finish();
@@ -63,7 +63,7 @@ impl Child {
     }
 }
 
-/// The sum of `name=number` in what the processes said.
+/// Sums the numbers of all `name=number` words in the outputs.
 fn sum(outputs: &[String], name: &str) -> u64 {
     let prefix = format!("{name}=");
     outputs
@@ -74,18 +74,21 @@ fn sum(outputs: &[String], name: &str) -> u64 {
         .sum()
 }
 
-/// Stops one of the workers between its read and its write under the hot lock, and gives its index.
+/// Pauses a worker between its read and its write under the hot lock, and returns its index.
 fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < TIMEOUT, "no worker was met between its two steps");
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "no worker was caught between its read and its write"
+        );
         let now = resource.look(HOT);
         let holder = workers.iter().position(|worker| worker.pid() == now.process);
         let (Some(holder), "read") = (holder, now.stage.as_str()) else {
             continue;
         };
         workers[holder].pause();
-        // What it had sent before it was paused has arrived by the second look.
+        // Read twice, so that a write that the worker sent before the pause has arrived.
         let unchanged = |counter: Counter| counter.stage == "read" && counter.process == now.process;
         if unchanged(resource.look(HOT)) && unchanged(resource.look(HOT)) {
             return holder;
@@ -94,10 +97,10 @@ fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
     }
 }
 
-/// Waits until the others have passed the hot lock on a few times.
+/// Waits until the hot counter has accepted five more updates.
 fn until_progress(resource: &mut Resource) {
     let before = resource.look(HOT).accepted;
-    eventually_blocking("the others go on", TIMEOUT, || {
+    eventually_blocking("the others make progress", TIMEOUT, || {
         resource.look(HOT).accepted >= before + 5
     });
 }
@@ -112,8 +115,8 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         .collect();
     until_progress(&mut resource);
 
-    // Some are paused past their ttl, in the middle of their work; others take the lock, and the
-    // sleeper, who has not noticed, must not get its write through.
+    // Pause holders past their ttl while others take the lock. The resource must reject their
+    // writes after they resume.
     let mut paused = Vec::new();
     let start = Instant::now();
     while paused.len() < 3 || resource.look(HOT).stopped == 0 {
@@ -126,7 +129,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         until_progress(&mut resource);
         paused.push(workers[paused_holder].pid());
     }
-    // Some are killed in the middle of their work; new ones come.
+    // Kill holders in the middle of their work, and replace them.
     for _ in 0..3 {
         let victim = pause_a_holder(&workers, &mut resource);
         workers[victim].0.kill();
@@ -178,10 +181,10 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
     assert_eq!(
         sum(&unpaused, "unavailable"),
         0,
-        "the server was there all the time: {unpaused:?}"
+        "calls failed although the server was up: {unpaused:?}"
     );
 
-    // What the killed ones held ends with its ttl; the others released.
+    // The locks of killed processes expire. The other processes have released theirs.
     let is_lock = |key: &String| !key.starts_with("lock:distributed-lock:");
     let held = || locks.keys().into_iter().filter(is_lock).collect::<Vec<_>>();
     for key in held() {
@@ -189,10 +192,10 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
     }
     eventually_blocking("no lock is held", TTL + Duration::from_secs(2), || held().is_empty());
     assert!(locks.keys().len() <= 4, "helper keys: {:?}", locks.keys());
-    assert_eq!(clients(&locks), 0, "somebody is still connected");
+    assert_eq!(clients(&locks), 0, "a client is still connected");
 }
 
-/// What all clients saw of all locks is what a lock would have shown them, under all five models.
+/// Checks the recorded history of each lock against all five lock models.
 fn check_histories(records: &Path) {
     const STEPS: usize = 2_000_000;
     let locks = Event::read(records);
@@ -219,11 +222,11 @@ fn check_histories(records: &Path) {
         locks.len(),
         locks.len() * Model::ALL.len()
     );
-    assert!(reentries > 0, "nobody re-entered, so this showed less than it should");
-    assert!(losses > 0, "no lease was lost, so this showed less than it should");
+    assert!(reentries > 0, "the history has no re-entry");
+    assert!(losses > 0, "the history has no lost lease");
 }
 
-/// The connections to `server` that are not the harness'.
+/// Counts the server's connections, without those of the harness.
 fn clients(server: &RedisServer) -> usize {
     server
         .cli(&["CLIENT", "LIST"])

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use lock_tests::process::{self, Piped};
 use lock_tests::{Fixture, RedisServer, Stopwatch, Topology, spawn, until_waited_for};
 
-/// A process that holds the lock `job`, and ends in this way when it is told to.
+/// Starts a process that holds the lock `job`. `how` selects the way in which it will exit.
 fn holder(how: &str, server: &RedisServer) -> Piped {
     let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
     command.args(["exit", how, &server.url()]).stderr(Stdio::null());
@@ -47,7 +47,7 @@ fn hung_server_delays_exit_only_briefly() {
         process.finish();
         let took = began.elapsed();
         server.resume();
-        // Not less: it has tried.
+        // The lower bound shows that the process waited for its release.
         assert!(took >= Duration::from_millis(400), "{how}: {took:?}");
         assert!(stopwatch.elapsed() < Duration::from_secs(3), "{how}: {took:?}");
     }

@@ -22,7 +22,7 @@ fn plain_acquire(server: &RedisServer, key: &str, token: &str, ttl: &str) -> boo
     server.cli(&["SET", key, token, "NX", "PX", ttl]) == "OK"
 }
 
-/// The same page: compare and delete.
+/// Compares and deletes, as on the same page.
 fn plain_release(server: &RedisServer, key: &str, token: &str) -> bool {
     let script = r#"if redis.call("get",KEYS[1]) == ARGV[1] then
         return redis.call("del",KEYS[1])
@@ -87,7 +87,7 @@ async fn plain_lock_without_ttl_excludes_us() {
     assert_eq!(holder.remaining(), Duration::MAX);
 }
 
-/// Python with redis-py, if it is there: `$LOCK_TESTS_PYTHON`, or python3 on the `PATH`.
+/// Returns `$LOCK_TESTS_PYTHON` or the `python3` on the `PATH`, if it has redis-py.
 fn python() -> Option<OsString> {
     let python = std::env::var_os("LOCK_TESTS_PYTHON").or_else(|| find_program("python3").map(OsString::from));
     let Some(python) = python else {
@@ -109,7 +109,7 @@ fn python() -> Option<OsString> {
     None
 }
 
-/// Runs `script` with `client` connected to `server`, and gives what it prints.
+/// Runs `script` with `client` connected to `server`, and returns its output.
 fn redis_py(python: &OsString, server: &RedisServer, script: &str) -> String {
     let script = format!(
         "import redis\nfrom redis.lock import Lock\n\
@@ -157,7 +157,7 @@ async fn redis_py_excludes_us_until_it_releases() {
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
 }
 
-/// Node.js with node-redlock and ioredis, if they are there: where `NODE_PATH` says.
+/// Returns Node.js, if it finds node-redlock and ioredis through `NODE_PATH`.
 fn node() -> Option<OsString> {
     let Some(node) = find_program("node") else {
         println!("skipped: no node; install it, and node-redlock (npm install redlock@5.0.0-beta.2 ioredis)");
@@ -177,14 +177,14 @@ fn node() -> Option<OsString> {
     None
 }
 
-/// Runs `script` with a `redlock` on `server`, which tries once, and gives what it prints.
+/// Runs `script` with a `redlock` for `server` that does not retry, and returns its output.
 fn node_redlock(node: &OsString, server: &RedisServer, script: &str) -> String {
     let script = format!(
         "const Redis = require('ioredis').default ?? require('ioredis');\n\
          const Redlock = require('redlock').default ?? require('redlock');\n\
          const redlock = new Redlock([new Redis({}, '127.0.0.1')], {{ retryCount: 0 }});\n\
          const key = ['order:42'];\n\
-         (async () => {{ {script} }})().then(said => {{ console.log(said); process.exit(0); }});",
+         (async () => {{ {script} }})().then(output => {{ console.log(output); process.exit(0); }});",
         server.port()
     );
     let mut command = process::command(node);
@@ -225,7 +225,7 @@ async fn node_redlock_neither_extends_nor_releases_our_lock() {
     let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").ttl(LONG).acquire().await.unwrap();
-    // It takes our lock for its own.
+    // The script redirects a lock of its own to our key.
     let held = "const held = await redlock.acquire(['another'], 60000); held.resources = key;\n\
         const refused = [];\n\
         await held.extend(600000).catch(() => refused.push('extend'));\n\

@@ -108,7 +108,8 @@ async fn each_tick_succeeds_once_on_postgres() {
 async fn replicas_in_different_time_zones_follow_one_cron_schedule() {
     let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(40)).await;
     let log = tempfile::NamedTempFile::new().unwrap();
-    // Each second of this hour and the next in UTC. By a replica's local time, that is hours away.
+    // The schedule matches each second of this and the next UTC hour. In each replica's local time,
+    // those hours are far away.
     let hour = UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600;
     let expression = format!("* * {},{} * * *", hour % 24, (hour + 1) % 24);
     let mut replicas = Vec::from(["PST8", "NPT-5:45", "NZST-12"].map(|zone| {

@@ -1,4 +1,4 @@
-//! A store that fails, hangs, panics or loses replies, and callers that hang up.
+//! Stores that fail, hang, panic or lose replies, and calls that are cancelled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -247,7 +247,7 @@ async fn slow_grant_is_not_reported_as_late_renewal() {
     assert!(warnings.is_empty() || stopwatch.stalled() > ms(200), "{warnings:?}");
 }
 
-/// A store with a dead shard, which has the key "dead" and, by bad luck, those of the first probes.
+/// A store with a dead shard. That shard has the key "dead" and the keys of the first eight probes.
 #[derive(Clone, Default)]
 struct Sharded {
     store: TestStore,

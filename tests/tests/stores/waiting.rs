@@ -42,7 +42,7 @@ async fn each_waiter_gets_own_grant_with_own_ttl() {
     let inside = AtomicU32::new(0);
     let call = async |number: u32| {
         let ttl = LONG * (1 + number % 3);
-        // Some callers hang up, so a grant may go to a waiter with another ttl.
+        // Some calls are cancelled, so a grant may go to a waiter with another ttl.
         let patience = if number.is_multiple_of(2) {
             ms(u64::from(number) * 4)
         } else {
@@ -85,7 +85,7 @@ async fn false_release_reports_cause_no_busy_loop() {
     assert!(store.0.count(Method::Acquire) as u128 <= 20 + started.elapsed().as_millis() / 10);
 }
 
-async fn a_busy_process_lets_another_one_in(store: impl LockStore + Clone, workers: usize) {
+async fn assert_other_process_gets_turns(store: impl LockStore + Clone, workers: usize) {
     let (crowded, other) = (manager(&store).await, manager(&store).await);
     let is_busy = AtomicBool::new(false);
     let keep_busy = async |locks: &LockManager| {
@@ -110,9 +110,9 @@ async fn a_busy_process_lets_another_one_in(store: impl LockStore + Clone, worke
 #[tokio::test]
 async fn busy_process_does_not_starve_another() {
     tokio::join!(
-        a_busy_process_lets_another_one_in(TestStore::default(), 5),
-        a_busy_process_lets_another_one_in(TestStore::default(), 1),
-        a_busy_process_lets_another_one_in(FullStore::default(), 5),
+        assert_other_process_gets_turns(TestStore::default(), 5),
+        assert_other_process_gets_turns(TestStore::default(), 1),
+        assert_other_process_gets_turns(FullStore::default(), 5),
     );
 }
 

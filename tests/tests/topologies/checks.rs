@@ -8,7 +8,7 @@ use crate::collector::{self, until_event, until_warning};
 use crate::rewriting_proxy::{rewriting_proxy_url, with_clock_behind, with_version};
 use crate::support::{CALL_LIMIT, assert_acquires, manager};
 
-/// The server may throw locks away when its memory is full.
+/// Starts a server that may evict locks when its memory is full.
 fn evicting_server() -> RedisServer {
     RedisServer::start_with(|config| {
         config.set("maxmemory-policy", "allkeys-lru").set("maxmemory", "1gb");
@@ -24,7 +24,7 @@ fn mentions_eviction(text: &str, server: &RedisServer) -> bool {
     text.contains(&server.port().to_string()) && text.contains("maxmemory-policy") && text.contains("noeviction")
 }
 
-/// All that was said of this server at WARN or above.
+/// Returns the warnings and errors that name this server.
 fn warnings_of(server: &RedisServer) -> Vec<String> {
     let mut texts = collector::texts(Level::WARN);
     texts.retain(|text| text.contains(&server.port().to_string()));
@@ -114,12 +114,12 @@ async fn denied_info_and_config_cause_info_event_only() {
     )
     .await;
     let port = server.port().to_string();
-    until_event(Level::INFO, "what could not be asked", |text| {
+    until_event(Level::INFO, "the denied commands", |text| {
         text.contains(&port) && (text.contains("INFO") || text.contains("CONFIG"))
     })
     .await;
     let warnings = warnings_of(&server);
-    assert!(warnings.is_empty(), "a note is no warning: {warnings:?}");
+    assert!(warnings.is_empty(), "unexpected warnings: {warnings:?}");
 }
 
 #[tokio::test]

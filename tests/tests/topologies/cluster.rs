@@ -1,4 +1,4 @@
-//! `redis+cluster://`: locks over all slots, and nodes that do not disturb each other.
+//! `redis+cluster://`: locks in all slots, and nodes that fail independently.
 
 use std::collections::HashSet;
 
@@ -27,7 +27,7 @@ async fn locks_in_many_slots_exclude_and_are_released() {
     let mut expected: Vec<_> = names.iter().map(|name| redis_key(name)).collect();
     held.sort();
     expected.sort();
-    assert_eq!(held, expected, "a key is the namespace and the key, and nothing else");
+    assert_eq!(held, expected, "the manager changed the keys");
     for guard in guards {
         guard.release().await.unwrap();
     }
@@ -75,7 +75,7 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
     const LEASES: usize = 20;
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;
-    // Two slots of one node, and one of each other.
+    // Use two slots on the first node, and one on each other node.
     let tags = [(0, "a"), (0, "b"), (1, "a"), (2, "a")].map(|(node, prefix)| cluster.key_on(node, prefix));
     let mut guards = Vec::new();
     for tag in &tags {
@@ -87,7 +87,8 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
         }
     }
     let calls = |command| command_count(cluster.nodes(), command);
-    // No renewal is due for minutes; a new connection to a node is a reason to renew all of them.
+    // No renewal is due for minutes, but a reconnect makes the manager renew all leases of that
+    // node.
     for node in cluster.nodes() {
         node.cli(&["CONFIG", "RESETSTAT"]);
         node.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
@@ -103,12 +104,12 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
     .await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
     let (requests, renewed) = (calls("evalsha"), calls("pexpire"));
-    // Each look once more where its connection was dead, and each slot where the script was
-    // unknown.
-    let rechecks = tags.len() * 3;
+    // Each slot may add an `inspect`, its retry on the dead connection, and a retry for an unknown
+    // script.
+    let extra_requests = tags.len() * 3;
     assert!(
-        requests <= renewed / LEASES + rechecks,
-        "{requests} requests renewed {renewed} times a lease"
+        requests <= renewed / LEASES + extra_requests,
+        "{requests} requests for {renewed} renewals"
     );
 }
 
@@ -149,7 +150,7 @@ async fn scripts_are_reloaded_while_another_node_hangs() {
     let manager = manager(&cluster.url(), "one").await;
     let key = &key_on(&cluster, 0);
     assert_acquires(&manager, key).await;
-    // A replica: the cluster stays well.
+    // Pause a replica, so that the cluster stays up.
     cluster.pause(4);
     cluster.node(0).cli(&["SCRIPT", "FLUSH"]);
     assert_acquires(&manager, key).await;
@@ -158,7 +159,7 @@ async fn scripts_are_reloaded_while_another_node_hangs() {
 #[tokio::test]
 async fn hung_node_does_not_affect_locks_on_other_nodes() {
     let mut cluster = ClusterGroup::start();
-    // For as long as this test lasts, the others do not notice.
+    // Keep the other nodes from noticing the hang during the test.
     for node in cluster.nodes() {
         node.cli(&["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
@@ -190,7 +191,7 @@ async fn cluster_with_uncovered_slots_is_unavailable() {
         cluster.node(1).cli(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     })
     .await;
-    // At first it may name the node that was killed.
+    // The first errors may name the killed node instead.
     eventually("an error says that the cluster is down", TIMEOUT, async || {
         let error = assert_unavailable(&manager, &key).await;
         error.to_string().to_lowercase().contains("cluster")
@@ -212,7 +213,7 @@ async fn lost_replies_leave_one_holder_and_no_key() {
         let guard = acquire_when_available(&one, "job").await;
         assert_conflict(&two, "job").await;
         cluster.proxy(node).lose_reply_to("lock:job");
-        // Known or not, it is done in the end.
+        // The release must take effect although its reply is lost.
         drop(guard);
         eventually("the lock is free", TIMEOUT, async || {
             lock_keys(cluster.node(node)).is_empty()
@@ -253,7 +254,7 @@ async fn connect_errors_name_their_cause() {
     assert!(error.to_string().contains("database"), "{error}");
 }
 
-/// Then they say `?` for their host, also where they send a client on.
+/// Such nodes report `?` as their host, also in redirections.
 #[tokio::test]
 async fn nodes_without_announced_hostname_are_reached_by_address() {
     let cluster = ClusterGroup::start();

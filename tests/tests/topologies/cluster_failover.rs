@@ -1,4 +1,4 @@
-//! `redis+cluster://`: locks while a master fails over.
+//! `redis+cluster://`: locks while a node is down or a master fails over.
 
 use lock_tests::{ClusterGroup, TIMEOUT, eventually, until_renewed, within};
 
@@ -9,7 +9,7 @@ use crate::support::{
 
 const LOCK: &str = "lock:job";
 
-/// The replica of this node has the lock.
+/// Waits until the replica of this node has the lock.
 async fn until_replicated(cluster: &ClusterGroup, node: usize) {
     eventually("the replica has the lock", TIMEOUT, async || {
         cluster.node(node + 3).keys().iter().any(|key| key == LOCK)

@@ -10,10 +10,10 @@ use crate::support::{
     hold_with_fast_renewal, next_fence, two_managers, until_no_lock_is_left,
 };
 
-/// The lock of all these tests; `job` has no braces, so its slot is the whole key's.
+/// The Redis key of the lock in these tests. It has no hash tag, so the whole key decides the slot.
 const LOCK: &str = "lock:job";
 
-/// The slot of the lock, opened for the move to the next node.
+/// Starts to migrate the lock's slot to the next node.
 fn start_migration(cluster: &ClusterGroup) -> Migration<'_> {
     let slot = cluster.slot_of(LOCK);
     cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3)
@@ -110,7 +110,8 @@ async fn fences_increase_across_migrations() {
     let slot = cluster.slot_of(LOCK);
     let mut last = next_fence(&one).await;
     for _ in 0..3 {
-        // Far ahead of all clocks; so only the last id decides.
+        // Move the counter far ahead of all clocks, so that only the counter decides the next
+        // token.
         let node = cluster.node(cluster.master_of(slot));
         for key in node
             .keys()
@@ -149,8 +150,8 @@ async fn free_lock_is_acquired_after_migration() {
     assert_acquires(&one, "job").await;
     let migration = start_migration(&cluster);
     migration.move_keys();
-    // In between it may be refused (a script's keys are on both sides), for a few seconds at most.
-    if let Ok(Some(guard)) = within(CALL_LIMIT, "in between", one.lock("job").try_acquire()).await {
+    // The call may fail for a few seconds, while the keys of its script are on both nodes.
+    if let Ok(Some(guard)) = within(CALL_LIMIT, "a call during the migration", one.lock("job").try_acquire()).await {
         assert_not_granted(&two, "job").await;
         guard.release().await.unwrap();
     }
@@ -160,8 +161,7 @@ async fn free_lock_is_acquired_after_migration() {
     }
 }
 
-/// What may have moved of a lock with several holders, by a part of the key's name. No key has the
-/// first.
+/// Each round moves the keys whose names contain one of these texts. No key contains the first.
 const MOVED: [&str; 4] = ["nothing", LOCK, ":holders:", "lock:"];
 
 #[tokio::test]

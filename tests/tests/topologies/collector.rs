@@ -4,12 +4,12 @@ use lock_tests::traces::{Traced, Traces};
 use lock_tests::{TIMEOUT, eventually};
 use tracing::Level;
 
-/// From now on everything is kept.
+/// Starts to record all spans and events.
 pub(crate) fn install() {
     Traces::of_process();
 }
 
-/// All texts (the fields of spans and events) at this level or above.
+/// Returns the fields of all spans and events at this level or above, as text.
 pub(crate) fn texts(level: Level) -> Vec<String> {
     let (traces, is_enabled) = (Traces::of_process(), |traced: &Traced| traced.level <= level);
     let mut traced = traces.spans(is_enabled);
@@ -17,15 +17,15 @@ pub(crate) fn texts(level: Level) -> Vec<String> {
     traced.iter().map(|traced| traced.fields.to_string()).collect()
 }
 
-/// Waits for a warning with this property.
+/// Waits for a warning whose text satisfies `has`.
 pub(crate) async fn until_warning(what: &str, has: impl Fn(&str) -> bool) {
     until_event(Level::WARN, what, has).await;
 }
 
-/// Waits for an event at this level or above with this property.
+/// Waits for an event at this level or above whose text satisfies `has`.
 pub(crate) async fn until_event(level: Level, what: &str, has: impl Fn(&str) -> bool) {
     let is_match = |event: &Traced| event.level <= level && has(&event.fields.to_string());
-    eventually(&format!("the traces speak of {what}"), TIMEOUT, async || {
+    eventually(&format!("an event mentions {what}"), TIMEOUT, async || {
         !Traces::of_process().events(is_match).is_empty()
     })
     .await;

@@ -1,4 +1,4 @@
-//! Every topology with a round trip of 40 ms.
+//! Every topology with distant or slow servers, which must not be mistaken for dead ones.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ async fn call_acquires_two_hundred_keys_in_cluster() {
     }
 }
 
-/// Otherwise calls with some keys in common would each take a part of them, and none would get all.
+/// Otherwise calls with overlapping keys would each take some of them, and none would get all.
 #[tokio::test]
 async fn multi_key_waiter_leaves_slots_after_busy_key_free() {
     let fixture = Fixture::remote(Topology::Cluster, RTT).await;

@@ -1,4 +1,4 @@
-//! `holders` where the locks are on several servers.
+//! `holders`, `inspect` and `force_release` on several servers.
 
 use lock_runtime::{Holder, LockManager};
 use lock_tests::{ClusterGroup, RedlockGroup, SOON, SentinelGroup, TIMEOUT, eventually, spawn, within};
@@ -14,7 +14,7 @@ async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
     found
 }
 
-/// Two processes want a lock that a third one has. One request tells an operator who has no key.
+/// Two processes wait for a lock that a third holds. An operator finds all three by a prefix.
 async fn assert_lists_holder_and_waiters(url: &str) {
     let [one, two] = two_managers(url).await;
     let (three, operator) = (manager(url, "three").await, manager(url, "operator").await);
@@ -37,7 +37,7 @@ async fn assert_lists_holder_and_waiters(url: &str) {
     .await;
     guard.release().await.unwrap();
     for task in waiting {
-        within(TIMEOUT, "it gets the lock", task).await.unwrap();
+        within(TIMEOUT, "the waiter", task).await.unwrap();
     }
 }
 
@@ -97,6 +97,6 @@ async fn redlock_holders_needs_majority_and_ignores_minority_keys() {
         assert_eq!(holders[0].key().as_str(), "job");
     }
     group.members[1].kill();
-    let error = within(SOON * 5, "an answer", locks.holders("").next()).await;
+    let error = within(SOON * 5, "the error", locks.holders("").next()).await;
     assert!(error.unwrap().unwrap_err().is_unavailable());
 }

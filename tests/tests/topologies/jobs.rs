@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use crate::support::{LONG, manager};
 
-/// What the workers and the callers have.
+/// The state that workers and callers share.
 #[derive(Clone)]
 struct Shop {
     locks: LockManager,
@@ -32,8 +32,8 @@ impl Shop {
         }
     }
 
-    /// Stores so many calls while somebody else has the lock.
-    async fn store(&self, job: &str, count: u32) -> Vec<Ticket> {
+    /// Enqueues `count` jobs by holding their lock meanwhile.
+    async fn enqueue(&self, job: &str, count: u32) -> Vec<Ticket> {
         let request = self.locks.lock(format!("job:{job}")).ttl(LONG);
         let guard = request.acquire().await.unwrap();
         let mut tickets = Vec::new();
@@ -53,7 +53,7 @@ impl Shop {
 
     async fn all_done(&self, tickets: &[Ticket]) {
         for ticket in tickets {
-            // A question may fall into the time in which there is no master.
+            // Retry, because the request may come while there is no master.
             let end = async {
                 loop {
                     if let Ok(end) = self.locks.queue().wait(*ticket).await {
@@ -75,9 +75,9 @@ async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
     let mut tickets = Vec::new();
-    // Locks in different slots, one queue.
+    // The locks are in different slots, but share one queue.
     for job in ["a", "b", "c", "d"] {
-        tickets.extend(shop.store(job, 5).await);
+        tickets.extend(shop.enqueue(job, 5).await);
     }
     let queues: Vec<_> = cluster
         .nodes()
@@ -98,7 +98,7 @@ async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
 async fn jobs_run_in_order_across_slot_migration() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
-    let tickets = shop.store("a", 5).await;
+    let tickets = shop.enqueue("a", 5).await;
     let slot = cluster.slot_of("{queue:lock:}");
     let old = cluster.master_of(slot);
     let (stop, worker) = shop.worker();
@@ -113,10 +113,10 @@ async fn jobs_run_in_order_across_slot_migration() {
 async fn replicated_jobs_survive_sentinel_failover() {
     let mut group = SentinelGroup::start();
     let shop = Shop::at(&group.url()).await;
-    let tickets = shop.store("a", 5).await;
-    eventually("the replica has the calls", TIMEOUT, async || {
-        let calls = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:jobs"]);
-        calls.trim() == "5"
+    let tickets = shop.enqueue("a", 5).await;
+    eventually("the replica has the jobs", TIMEOUT, async || {
+        let jobs = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:jobs"]);
+        jobs.trim() == "5"
     })
     .await;
     assert_eq!(group.fail_over(), 1);

@@ -1,5 +1,4 @@
-//! Several locks in one call, and several holders of one lock, where the locks are on several
-//! servers.
+//! Multi-key calls, shared locks and permits on several servers.
 
 use std::time::Duration;
 
@@ -11,8 +10,7 @@ use crate::support::{assert_acquires, sharded_server, two_managers};
 
 const ACCOUNTS: usize = 12;
 
-/// The locks of two accounts, in the order of the arguments. In a cluster, most pairs are in
-/// different slots.
+/// Returns a request for two accounts. In a cluster, most pairs are in different slots.
 fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
     locks.lock_all([from, to].map(|account| format!("account:{account}")))
 }

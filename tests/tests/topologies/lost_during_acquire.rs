@@ -9,10 +9,10 @@ use tokio::task::JoinHandle;
 
 use crate::support::{manager, redis_key, two_managers};
 
-/// Far ahead of all clocks, in ms since 1970, so that only the counters decide.
+/// A time far ahead of all clocks, in ms since 1970, so that only the counters decide the tokens.
 const FUTURE: u64 = 4_000_000_000_000;
 
-/// A manager with a proxy of its own in front of each server.
+/// Returns a manager with its own proxy in front of each server.
 async fn behind_proxies(group: &RedlockGroup, owner: &str) -> (LockManager, Vec<Proxy>) {
     let proxies: Vec<_> = group.members.iter().map(Proxy::to).collect();
     let addresses: Vec<_> = proxies.iter().map(|to| format!("127.0.0.1:{}", to.port())).collect();
@@ -108,7 +108,8 @@ async fn redlock_late_vote_does_not_confirm_already_issued_fence() {
     until_frozen(&proxies).await;
     lose("job", &group.members[..1]).await;
     let quick = acquire_and_release(two.lock("job")).await.unwrap();
-    // The slow call now has the lock on the last two servers, but has not heard the last one's vote.
+    // The slow call now has the lock on the last two servers, but has not received the last one's
+    // vote.
     proxies.iter().for_each(Proxy::thaw);
     let slow = slow.await.unwrap();
     assert!(slow > quick, "{slow} after {quick}");
@@ -128,7 +129,8 @@ async fn redlock_try_acquire_survives_server_hanging_after_vote() {
     assert!(call.await.unwrap().unwrap().is_some());
 }
 
-/// The last server's vote comes after the majority's, and must stand in for the one that hangs.
+/// The last server's vote arrives after the majority's, and must replace that of the server that
+/// hangs.
 #[tokio::test]
 async fn redlock_late_vote_confirms_fence_of_multi_key_call() {
     let group = RedlockGroup::start(3);

@@ -1,8 +1,5 @@
-//! Locks on several servers (Redlock, Sentinel, Cluster, replicas), and the checks when a manager
-//! connects.
-//!
-//! Numbers are the documented limits: "within 5 s" is 5 s here. "Soon" is [`lock_tests::SOON`], which
-//! leaves room for a loaded machine and is below every ttl that it is compared with.
+//! Locks on several servers (Redlock, Sentinel, Cluster, replicas), and the checks that run when a
+//! manager connects.
 
 #![allow(
     clippy::unwrap_used,

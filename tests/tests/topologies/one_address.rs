@@ -1,5 +1,5 @@
-//! `redis://` to several servers behind one address, as managed services have it: a script may only
-//! use keys of one slot.
+//! `redis://` to a managed service that has several shards behind one address. There a script may
+//! use only keys of one slot.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ async fn locks_in_one_slot_share_one_counter() {
     eventually("one key is left", TIMEOUT, async || server.keys().len() == 1).await;
 }
 
-/// Half of what is locked would be elsewhere: that is known at the start, whichever node it is.
+/// Most keys would belong to other nodes, so `connect` must fail on any node.
 #[tokio::test]
 async fn connect_to_single_cluster_node_suggests_cluster_url() {
     let cluster = ClusterGroup::start();

@@ -71,7 +71,8 @@ async fn split_vote_does_not_wait_for_known_hung_server() {
         error.to_string().contains("no caller has the lock on a majority"),
         "{error}"
     );
-    // A vote and a release for each round. With a second for each, there would be four rounds.
+    // Each round sends a vote and a release. If each round waited a second for the hung server,
+    // there would be only eight requests.
     assert!(group.proxy(0).requests_with("lock:job") - before > 8);
 }
 

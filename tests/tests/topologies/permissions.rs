@@ -8,18 +8,18 @@ use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, Replication, SentinelG
 use crate::collector::{self, until_warning};
 use crate::support::{CALL_LIMIT, LONG, start_waiter, until_subscribed};
 
-/// The commands that locks need, wherever they are.
+/// The commands that locks need on every topology.
 const LOCKS: [&str; 8] = ["EVAL", "EVALSHA", "GET", "SET", "DEL", "PTTL", "PEXPIRE", "XADD"];
 /// The commands that wake-ups need.
 const WAKE_UPS: [&str; 3] = ["PUBLISH", "SUBSCRIBE", "UNSUBSCRIBE"];
-/// The commands that it takes to be served in turn.
+/// The commands that the wait queue needs.
 const WAIT_QUEUE: [&str; 5] = ["TIME", "EXISTS", "ZADD", "ZREM", "ZRANGE"];
 const PATTERNS: [&str; 2] = ["~lock:*", "&lock:*"];
 
 const USER: &str = "locker";
 const CREDENTIALS: &str = "locker:correct-horse@";
 
-/// The user with these commands besides those of every topology.
+/// Creates a user who may run `commands` and those that every topology needs.
 fn create_user(server: &RedisServer, commands: &[&str]) {
     let commands = LOCKS.iter().chain(&WAKE_UPS).chain(&WAIT_QUEUE).chain(commands);
     let mut rules: Vec<String> = commands.map(|command| format!("+{command}")).collect();
@@ -27,7 +27,7 @@ fn create_user(server: &RedisServer, commands: &[&str]) {
     server.user(USER, "correct-horse", &rules);
 }
 
-/// All that a manager does: acquire, renew, wait, be woken, release.
+/// Asserts that managers can acquire, renew, wait, be woken, inspect and release.
 async fn assert_lifecycle_at(url: &str, servers: &[RedisServer]) {
     let connect = async || {
         let builder = LockManager::builder().url(url).default_ttl(LONG);
@@ -48,8 +48,7 @@ async fn assert_lifecycle(one: LockManager, two: LockManager, servers: &[RedisSe
     guard.release().await.unwrap();
 }
 
-/// The commands that were tried and are forbidden, other than those that only make the start-up
-/// checks better.
+/// Asserts that the server denied no command, except optional ones of the connect checks.
 fn assert_nothing_denied(server: &RedisServer) {
     let log = server.cli(&["ACL", "LOG"]);
     let mut lines = log.lines();
@@ -87,8 +86,8 @@ async fn error_names_missing_command() {
     }
 }
 
-/// What is said first of connect, acquire, an acquire of a held lock, and a release that leaves the
-/// lock taken for a while and one that does not.
+/// Connects, acquires, conflicts, and releases with and without `hold_at_least`. Returns the first
+/// error.
 async fn first_error(url: &str) -> Option<LockError> {
     let used = async || {
         let manager = LockManager::connect(url).await?;
@@ -98,7 +97,7 @@ async fn first_error(url: &str) -> Option<LockError> {
         let guard = manager.lock("other").hold_at_least(LONG).acquire().await?;
         guard.release().await
     };
-    within(CALL_LIMIT * 4, "all of it", used()).await.err()
+    within(CALL_LIMIT * 4, "the calls", used()).await.err()
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! On every topology, a lost wake-up only delays a waiter until its next re-check.
+//! On every topology, a lost wake-up delays a waiter only until its next poll.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SOON, SentinelGroup, T
 
 use crate::support::{LONG, command_count, two_managers, until_subscribed};
 
-/// The longest pause between two looks by default, half a second, and room for a loaded machine.
+/// The default backoff of at most 500 ms, plus an allowance for a busy machine.
 const RECHECK: Duration = Duration::from_secs(3);
 
-/// The lock is deleted where it is, of which nobody tells those who wait for it.
+/// Deletes the lock without a wake-up, and asserts that its waiter still acquires it.
 async fn assert_poll_finds_free_lock(url: &str, servers: &[RedisServer], listeners: usize) {
     let [one, two] = two_managers(url).await;
-    // Renewed so seldom that its holder says nothing about it either.
+    // The ttl is so long that the holder sends no renewal, which could wake the waiter.
     let _holder = one.lock("job").ttl(LONG).acquire().await.unwrap();
     let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
     until_subscribed(servers, "job", listeners).await;
-    // By itself, long after the last subscription was a reason to look.
+    // Wait until the waiter polls by its timer, and no longer because it has just subscribed.
     let (before, rechecks) = (command_count(servers, "evalsha"), 8 * listeners);
-    eventually("it looks again and again", TIMEOUT, async || {
+    eventually("the waiter polls", TIMEOUT, async || {
         command_count(servers, "evalsha") >= before + rechecks
     })
     .await;
     for server in servers {
-        // Not of a node that would send us elsewhere, nor of a replica.
+        // The command fails on a replica, and on a node that does not own the slot.
         let _elsewhere = server.try_cli(&["DEL", "lock:job"]);
     }
-    let guard = within(RECHECK, "the next look", waiter).await.unwrap().unwrap();
+    let guard = within(RECHECK, "the next poll", waiter).await.unwrap().unwrap();
     within(SOON, "release", guard.release()).await.unwrap();
 }
 

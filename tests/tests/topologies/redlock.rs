@@ -71,12 +71,13 @@ async fn hung_server_timeout_scales_with_short_ttl() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "warm-up").await;
-    // Its vote would decide.
+    // The second server refuses to write, so the vote of the hung server would decide.
     group.proxy(2).freeze();
     group.members[1].cli(&["CONFIG", "SET", "maxmemory", "1"]);
     let request = manager.lock("job").ttl(Duration::from_millis(500)).wait(CALL_LIMIT);
     assert!(request.acquire().await.unwrap_err().is_unavailable());
-    // An attempt and its taking back for each. With a second for each there would be time for five.
+    // Each round sends an acquire and a release. With a timeout of a second, only five rounds would
+    // fit.
     let requests = group.proxy(0).requests_with("lock:job");
     assert!(requests > 12, "{requests} requests");
 }
@@ -114,11 +115,11 @@ async fn refused_attempt_leaves_no_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     for member in 0..2 {
-        group.members[member].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
+        group.members[member].cli(&["SET", "lock:job", "foreign", "PX", "600000"]);
     }
     assert_conflict(&manager, "job").await;
     until_lock_is_on(&group, &[0, 1]).await;
-    assert_eq!(group.members[0].get("lock:job").as_deref(), Some("somebody"));
+    assert_eq!(group.members[0].get("lock:job").as_deref(), Some("foreign"));
 }
 
 #[tokio::test]
@@ -136,11 +137,11 @@ async fn failed_attempt_leaves_no_key() {
 async fn foreign_key_on_minority_does_not_block_acquire() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
-    group.members[2].cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
+    group.members[2].cli(&["SET", "lock:job", "foreign", "PX", "600000"]);
     let guard = manager.lock("job").acquire().await.unwrap();
     guard.release().await.unwrap();
     until_lock_is_on(&group, &[2]).await;
-    assert_eq!(group.members[2].get("lock:job").as_deref(), Some("somebody"));
+    assert_eq!(group.members[2].get("lock:job").as_deref(), Some("foreign"));
 }
 
 #[tokio::test]

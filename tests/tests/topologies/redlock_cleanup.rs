@@ -36,7 +36,7 @@ async fn release_never_overtakes_acquire_on_slow_servers() {
         let manager = manager.clone();
         spawn(async move {
             let request = manager.lock(format!("job:{number}")).ttl(LONG);
-            // On a busy machine the replies may be late. What counts is that no lock is left.
+            // On a busy machine the release may time out. It must still leave no lock.
             let released = request.acquire().await.unwrap().release().await;
             released
                 .err()
@@ -57,7 +57,7 @@ async fn acquire_arriving_after_release_leaves_no_key() {
     group.proxy(1).freeze();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let sent = async || group.proxy(1).requests_with("lock:job") > 0;
-    eventually("the third member's request is under way", TIMEOUT, sent).await;
+    eventually("the request to the frozen server is sent", TIMEOUT, sent).await;
     within(SOON, "release", guard.release()).await.unwrap();
     group.proxy(1).thaw();
     until_no_lock_is_left(&group.members).await;
@@ -69,7 +69,7 @@ async fn acquire_arriving_after_release_leaves_no_key() {
 async fn lost_acquire_reply_leaves_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = warm_manager(&group).await;
-    // The request arrives, and its answer never does.
+    // The server runs the acquire, but its reply is lost.
     group.proxy(1).lose_reply_to("lock:job");
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     within(SOON, "release", guard.release()).await.unwrap();

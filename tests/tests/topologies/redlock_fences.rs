@@ -15,7 +15,8 @@ use crate::support::{
 /// An hour, in the unit of fencing tokens.
 const AHEAD: u64 = 3_600_000_000;
 
-/// The counter of this member goes far ahead of all clocks; so only the counters decide.
+/// Sets one server's counter. The tests set it far ahead of all clocks, so that only the counters
+/// decide the tokens.
 fn raise(group: &RedlockGroup, member: usize, fence: u64) {
     group.members[member].cli(&["SET", "lock:distributed-lock:fence", &fence.to_string()]);
 }
@@ -26,10 +27,10 @@ async fn fence_increases_without_server_that_had_highest_counter() {
     let manager = manager(&group.url(), "one").await;
     let ahead = next_fence(&manager).await + AHEAD;
     raise(&group, 0, ahead);
-    // So that the grant comes from the member that is ahead and one other.
+    // Force the majority to include the server with the high counter.
     group.members[2].pause();
     let first = next_fence(&manager).await;
-    assert!(first > ahead, "{first} is from {ahead}");
+    assert!(first > ahead, "{first} after {ahead}");
     group.members[2].resume();
     group.members[0].kill();
     let second = next_fence(&manager).await;
@@ -44,7 +45,8 @@ async fn fences_increase_while_majority_rotates() {
     for round in 0..6 {
         let (absent, ahead) = (round % 3, (round + 1) % 3);
         group.members[absent].pause();
-        // It is absent in the next round, in which nobody is raised: what it knew must be known.
+        // The raised server is absent in the next round, so the others must have stored its count
+        // by then.
         if round % 2 == 0 {
             raise(&group, ahead, last + AHEAD);
         }
@@ -54,8 +56,8 @@ async fn fences_increase_while_majority_rotates() {
             last = fence;
         }
         group.members[absent].resume();
-        // Otherwise it votes for a lock that was released while it was absent, and the next one is
-        // absent already.
+        // Wait for the resumed server to process the release. Otherwise it would refuse the next
+        // acquire, while another server is absent.
         until_no_lock_is_left(from_ref(&group.members[absent])).await;
     }
 }
@@ -77,8 +79,8 @@ async fn majority_stores_fence_before_acquire_returns() {
     }
 }
 
-/// Where nobody else counts, the proposals are above all counters, as soon as the manager has heard
-/// of all of these.
+/// A manager without rivals proposes a token above all counters, so it needs no second request to
+/// store it.
 #[tokio::test]
 async fn acquire_and_release_each_run_one_script_per_server() {
     let group = RedlockGroup::start(5);
@@ -93,7 +95,7 @@ async fn acquire_and_release_each_run_one_script_per_server() {
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
-        // A member that was too late gets no request.
+        // The manager skips a server that replies too late, so this attempt may fall short.
         let all = tokio::time::timeout(Duration::from_secs(1), until_released(&group, 20)).await;
         let scripts = |member| command_count(from_ref(member), "evalsha") + command_count(from_ref(member), "eval");
         all.is_ok() && group.members.iter().all(|member| scripts(member) == 40)
@@ -101,8 +103,8 @@ async fn acquire_and_release_each_run_one_script_per_server() {
     .await;
 }
 
-/// Waits until each member has done so many releases, each of which publishes: then nothing more is
-/// under way.
+/// Waits until each server has published `count` releases, which means that no request is in
+/// flight.
 async fn until_released(group: &RedlockGroup, count: usize) {
     eventually("each member has released", TIMEOUT, async || {
         group
@@ -128,8 +130,8 @@ async fn fences_increase_while_servers_are_flushed_in_turn() {
     }
 }
 
-/// Many who want the same lock: one at a time, each with a higher fencing token than the one
-/// before, and all get it although votes are split.
+/// Asserts that all tasks get their turns despite split votes, one at a time and with increasing
+/// fencing tokens.
 async fn assert_tasks_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
     let inside = Arc::new(AtomicUsize::new(0));
     let last = Arc::new(AtomicU64::new(0));
@@ -142,7 +144,7 @@ async fn assert_tasks_take_turns(group: &RedlockGroup, tasks: usize, turns: usiz
             for _ in 0..turns {
                 let request = manager.lock("job").ttl(LONG).wait(TIMEOUT);
                 let guard = request.acquire().await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are inside");
+                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders overlap");
                 let before = last.swap(guard.fence().get(), Ordering::SeqCst);
                 assert!(guard.fence().get() > before, "{} after {before}", guard.fence());
                 tokio::task::yield_now().await;

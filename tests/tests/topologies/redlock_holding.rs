@@ -76,7 +76,7 @@ async fn lease_expires_on_time_without_majority() {
 async fn lease_is_missing_when_majority_loses_key() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
-    // Renewed rarely enough that both are gone at the same look.
+    // Renew rarely, so that one renewal finds both keys missing.
     let request = manager.lock("job").ttl(LONG).renew_every(SOON);
     let guard = request.acquire().await.unwrap();
     until_lock_is_on(&group, &[0, 1, 2]).await;
@@ -94,12 +94,12 @@ async fn lease_is_taken_when_other_client_has_majority() {
     let manager = manager(&group.url(), "one").await;
     let guard = hold_with_fast_renewal(&manager, "job").await;
     for member in &group.members[1..] {
-        member.cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
+        member.cli(&["SET", "lock:job", "foreign", "PX", "600000"]);
     }
     assert_eq!(assert_lost(&guard, CALL_LIMIT).await, LostReason::Taken);
     drop(guard);
     until_lock_is_on(&group, &[1, 2]).await;
-    assert_eq!(group.members[1].get("lock:job").as_deref(), Some("somebody"));
+    assert_eq!(group.members[1].get("lock:job").as_deref(), Some("foreign"));
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn release_reaches_unreachable_server_after_reconnect() {
     group.proxy(1).refuse(true);
     group.proxy(1).cut();
     within(SOON, "release", guard.release()).await.unwrap();
-    // Long enough that somebody has tried in vain.
+    // Keep the server unreachable until a release has failed.
     eventually("the release is tried", TIMEOUT, async || group.proxy(1).refused() > 0).await;
     group.proxy(1).refuse(false);
     until_no_lock_is_left(&group.members).await;
@@ -159,7 +159,7 @@ async fn release_counts_each_failing_server_once() {
     group.members[0].kill();
     group.members[1].kill();
     let guard = acquire_when_available(&manager, "job").await;
-    // These two have failed several times before the other three answer.
+    // The two dead servers fail several times before the other three reply.
     for member in 2..5 {
         group.proxy(member).delay(Duration::from_millis(300));
     }
@@ -174,9 +174,9 @@ async fn shutdown_waits_for_late_acquire_and_removes_its_key() {
     group.proxy(1).hold_back();
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let sent = |count: usize| group.proxy(1).requests_with("lock:job") >= count;
-    eventually("the request is under way", TIMEOUT, async || sent(1)).await;
+    eventually("the request is sent", TIMEOUT, async || sent(1)).await;
     within(SOON, "release", guard.release()).await.unwrap();
-    eventually("it was cleared up on another connection", TIMEOUT, async || sent(5)).await;
+    eventually("the release is sent on another connection", TIMEOUT, async || sent(5)).await;
     let mut shutdown = pin!(manager.shutdown(Duration::ZERO));
     let early = tokio::time::timeout(Duration::from_millis(500), shutdown.as_mut()).await;
     group.proxy(1).let_through();

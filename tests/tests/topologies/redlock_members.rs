@@ -25,7 +25,7 @@ async fn duplicate_server_is_rejected() {
 
 #[tokio::test]
 async fn two_addresses_of_one_server_form_no_majority() {
-    // The first is known to be the second only when it answers.
+    // The manager can only tell from their replies that both addresses are one server.
     let server = RedisServer::start();
     let (port, closed) = (server.port(), unused_port());
     let url = format!("redlock://127.0.0.1:{port},localhost:{port},127.0.0.1:{closed}");

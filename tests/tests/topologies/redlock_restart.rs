@@ -9,9 +9,9 @@ use crate::support::{
     CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, next_fence, two_managers,
 };
 
-/// The longest ttl that is ever asked for where a member is to come back.
+/// The longest ttl in the tests that measure when a restarted server votes again.
 const TTL: Duration = Duration::from_secs(2);
-/// The same, where nobody looks at how long it takes.
+/// The longest ttl in the tests that only wait for that.
 const SHORT: Duration = Duration::from_secs(1);
 
 async fn with_ttl(group: &RedlockGroup, ttl: Duration) -> LockManager {
@@ -21,8 +21,8 @@ async fn with_ttl(group: &RedlockGroup, ttl: Duration) -> LockManager {
     manager
 }
 
-/// The lock `job` is granted by the first two members only; then the first cannot be reached, the
-/// second has forgotten it, and the third never knew: together a majority.
+/// Acquires `job` on the first two servers, then cuts off the first and restarts the second. The
+/// second and the third would now form a majority without the lock.
 async fn hold_and_lose_majority(holder: &LockManager, group: &mut RedlockGroup) -> LockGuard {
     cut_off(group, 2);
     let guard = holder.lock("job").ttl(LONG).never_renew().acquire().await.unwrap();
@@ -32,7 +32,7 @@ async fn hold_and_lose_majority(holder: &LockManager, group: &mut RedlockGroup) 
     guard
 }
 
-/// Nobody reaches this member any more.
+/// Makes the server unreachable.
 fn cut_off(group: &RedlockGroup, member: usize) {
     group.proxy(member).refuse(true);
     group.proxy(member).cut();
@@ -75,7 +75,7 @@ async fn server_restored_from_old_snapshot_does_not_vote() {
     for (key, value) in &snapshot {
         group.members[1].cli(&["SET", key, value]);
     }
-    // Whoever may not vote is asked again after a second.
+    // The manager checks again each second whether a server may vote.
     let asked_again = Instant::now() + Duration::from_millis(1_500);
     while Instant::now() < asked_again {
         assert_not_granted(&two, "job").await;
@@ -95,7 +95,7 @@ async fn until_all_vote(manager: &LockManager, group: &RedlockGroup) {
 async fn restarted_and_new_server_form_no_majority() {
     let mut group = RedlockGroup::start(3);
     group.members[2].kill();
-    // A new member waits for the default ttl where not enough others can be asked.
+    // A new server waits for the default ttl if too few others reply.
     let one = LockManager::builder().url(group.url()).default_ttl(SHORT);
     let one = within(CALL_LIMIT, "connect", one.connect()).await.unwrap();
     acquire_when_available(&one, "warm-up").await.release().await.unwrap();
@@ -120,7 +120,7 @@ async fn restarted_server_votes_only_after_longest_ttl() {
     group.members[0].kill();
     let guard = acquire_when_available(&manager, "job").await;
     let age = restarted.elapsed();
-    assert!(age >= TTL, "it voted after {age:?}, the longest ttl is {TTL:?}");
+    assert!(age >= TTL, "the server voted after {age:?}, the longest ttl is {TTL:?}");
     guard.release().await.unwrap();
 }
 
@@ -137,7 +137,7 @@ async fn restarted_server_gets_key_back_after_longest_ttl() {
     })
     .await;
     let age = restarted.elapsed();
-    assert!(age >= TTL, "it was given the key after {age:?} already");
+    assert!(age >= TTL, "the server got the key after only {age:?}");
     until_renewed(guard.lease()).await;
 }
 
@@ -152,7 +152,7 @@ async fn fences_increase_across_restart_of_every_server() {
     group.members[2].resume();
     for member in 0..3 {
         group.members[member].restart();
-        // It votes again only when it knows the counter of the others.
+        // The server votes again only after it has received the others' counter.
         eventually("the counter has caught up", TIMEOUT, async || {
             assert_acquires(&manager, "another").await;
             let counter = group.members[member].get("lock:distributed-lock:fence");

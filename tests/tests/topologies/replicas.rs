@@ -15,7 +15,7 @@ use crate::support::{
     hold_with_fast_renewal, lock_keys, until_no_lock_is_left,
 };
 
-/// A manager whose leases need so many replicas.
+/// Returns a manager whose leases need this many replicas.
 async fn with_min_replicas(replicas: usize, url: &str) -> LockManager {
     let builder = LockManager::builder().url(url).default_ttl(LONG).min_replicas(replicas);
     within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
@@ -111,7 +111,7 @@ async fn wait_for_replica_does_not_delay_other_requests() {
     })
     .await;
     let half = Duration::from_millis(500);
-    within(half, "a question", manager.inspect("held")).await.unwrap();
+    within(half, "inspect", manager.inspect("held")).await.unwrap();
     within(half, "a release", guard.release()).await.unwrap();
     assert!(acquiring.await.unwrap().unwrap_err().is_unavailable());
 }
@@ -139,7 +139,7 @@ async fn sequential_acquires_reuse_connection_for_wait() {
     for number in 0..20 {
         assert_acquires(&manager, &format!("job:{number}")).await;
     }
-    // The question for the number is a connection, too.
+    // Reading the count may open a connection too.
     let made = connections() - before;
     assert!(made <= 2, "{made} connections");
 }
@@ -165,7 +165,7 @@ async fn confirmed_lease_survives_failover() {
     let guard = hold_with_fast_renewal(&manager, "job").await;
     assert_eq!(group.fail_over(), 1);
     until_renewed(guard.lease()).await;
-    // There is no second replica.
+    // The new master has no replica yet.
     assert_unavailable(&manager, "another").await;
     group.restart_as_replica(0);
     drop(acquire_when_available(&manager, "another").await);
@@ -182,8 +182,8 @@ async fn min_replicas_is_invalid_in_memory_and_on_redlock() {
     }
 }
 
-/// From Redis 8.0 and in Valkey, WAIT goes by the last write of its own connection: a repeated
-/// request has to write.
+/// In Redis 8.0 and in Valkey, `WAIT` covers only the writes of its own connection, so a retried
+/// acquire must write again.
 #[tokio::test]
 async fn acquire_retried_after_lost_reply_still_needs_replica() {
     let replication = Replication::start(1);

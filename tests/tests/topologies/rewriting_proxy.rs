@@ -1,4 +1,4 @@
-//! A proxy that rewrites replies to fake a server's age or clock.
+//! A proxy that rewrites replies, for example to fake a server's version or clock.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,8 +6,8 @@ use std::thread;
 
 use lock_tests::RedisServer;
 
-/// The URL of `server` as it would be if its replies were what `forge` makes of them. The link ends
-/// with the test process.
+/// Starts a proxy that passes the server's replies through `forge`, and returns its URL. The proxy
+/// runs until the process ends.
 pub(crate) fn rewriting_proxy_url(
     server: &RedisServer,
     forge: impl Fn(String) -> String + Clone + Send + 'static,
@@ -47,7 +47,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, change: impl Fn(Vec<u8>) -> Ve
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// The replies with this version in place of the server's own, cut or filled to the same length.
+/// Replaces the server's version, truncated or padded so that the reply keeps its length.
 pub(crate) fn with_version(version: &'static str) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
         let Some(start) = reply.find("redis_version:").map(|start| start + "redis_version:".len()) else {
@@ -60,8 +60,7 @@ pub(crate) fn with_version(version: &'static str) -> impl Fn(String) -> String +
     }
 }
 
-/// The replies with a clock that is so many seconds behind: the first element of the answer to
-/// TIME.
+/// Subtracts `seconds` from the reply to `TIME`.
 pub(crate) fn with_clock_behind(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
         let Some(start) = reply.find("*2\r\n$10\r\n").map(|start| start + "*2\r\n$10\r\n".len()) else {

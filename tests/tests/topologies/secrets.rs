@@ -16,10 +16,10 @@ use crate::support::{
     until_not_renewed_for,
 };
 
-/// In no text of this process, except where the test itself writes it.
+/// A password that appears nowhere else in this process.
 const SECRET: &str = "correct-horse-battery";
 
-/// All that an error says, however it is looked at.
+/// Returns the `Display` and `Debug` output of the error and of all its sources.
 fn texts(error: &LockError) -> Vec<String> {
     let mut texts = vec![error.to_string(), format!("{error:?}"), format!("{error:#?}")];
     let mut source = error.source();
@@ -71,7 +71,7 @@ async fn password_never_appears_in_errors_debug_output_or_traces() {
     assert_no_secret_in(&manager.lock("secret:2").try_acquire().await.unwrap_err());
     proxy.refuse(false);
     drop(acquire_when_available(&manager, "secret:2").await);
-    // Somebody changes the password.
+    // Change the password, so that the next login fails.
     server.cli(&["CONFIG", "SET", "requirepass", "another"]);
     proxy.cut();
     assert_no_secret_in(&manager.lock("secret:3").try_acquire().await.unwrap_err());
@@ -106,7 +106,7 @@ async fn wrong_password_is_not_echoed_on_any_topology() {
     ];
     for (number, url) in urls.iter().enumerate() {
         let error = connect_error(url).await;
-        // A user's name is none.
+        // The second URL also has the secret as its user name, which errors may show.
         if number != 1 {
             assert_no_secret_in(&error);
         }
@@ -185,7 +185,7 @@ async fn redact_keys_hides_keys_in_traces() {
     server.resume();
     lost.release().await.unwrap();
     assert_not_traced("miller");
-    // Holds of one key can be told to be so all the same.
+    // All holds of one key must still show the same redacted key.
     eventually("each hold has its span", TIMEOUT, async || {
         spans_of("redacting").len() >= 3
     })
@@ -195,7 +195,7 @@ async fn redact_keys_hides_keys_in_traces() {
     assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
 }
 
-/// The keys in the spans of this owner's holds.
+/// Returns the keys in the spans of this owner's holds.
 fn spans_of(owner: &str) -> Vec<String> {
     let texts = collector::texts(Level::TRACE);
     let spans = texts.iter().filter(|text| text.contains(&format!("owner={owner} ")));

@@ -1,4 +1,4 @@
-//! `redis+sentinel://`: the master that the sentinels name.
+//! `redis+sentinel://`: finding the master and connecting to it.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -19,7 +19,7 @@ async fn locks_are_stored_on_current_master() {
     let guard = one.lock("job").acquire().await.unwrap();
     assert_eq!(lock_keys(&group.servers[0]), ["lock:job"]);
     assert_conflict(&two, "job").await;
-    // The same lock for who knows the master by its address.
+    // A manager that connects to the master directly sees the same lock.
     assert_conflict(&manager(&group.servers[0].url(), "direct").await, "job").await;
     guard.release().await.unwrap();
     assert_acquires(&two, "job").await;
@@ -104,11 +104,12 @@ async fn replica_reported_as_master_is_rejected() {
     assert!(text.contains("replica") || text.contains("master"), "{text}");
 }
 
-/// The port of a sentinel which knows nothing but that the server at `master` is the master.
+/// Starts a fake sentinel that reports the server at the port `master` as the master. Returns its
+/// port.
 fn fake_sentinel(master: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    // Ends with the test process; it holds nothing.
+    // The thread runs until the process ends.
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || {

@@ -1,4 +1,5 @@
-//! `redis+sentinel://`: what a failover does to locks.
+//! `redis+sentinel://`: locks during a failover, after which the old master must get no more
+//! writes.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::support::{
     until_subscribed,
 };
 
-/// The lock has reached the replica.
+/// Waits until the replica has the lock.
 async fn until_replicated(group: &SentinelGroup, replica: usize) {
     eventually("the replica has the lock", TIMEOUT, async || {
         group.servers[replica].exists("lock:job")
@@ -58,7 +59,7 @@ async fn unreplicated_lease_is_lost_and_not_recreated() {
     let guard = hold_with_fast_renewal(&one, "job").await;
     assert_eq!(group.fail_over(), 1);
     assert_eq!(assert_lost(&guard, TIMEOUT).await, LostReason::Missing);
-    assert!(lock_keys(&group.servers[1]).is_empty(), "it was created again");
+    assert!(lock_keys(&group.servers[1]).is_empty(), "the lock was recreated");
     let next = acquire_when_available(&two, "job").await;
     assert!(next.fence() > guard.fence());
     drop(guard);
@@ -75,7 +76,7 @@ async fn failover_triggers_check_of_rarely_renewed_lease() {
     let hour = Duration::from_secs(3600);
     let rarely = one.lock("job").ttl(hour).acquire().await.unwrap();
     assert_eq!(group.fail_over(), 1);
-    // Nothing else asks the new master: the switch itself is the reason to look.
+    // No other request goes to the new master, so only the failover can trigger this renewal.
     assert_eq!(assert_lost(&rarely, TIMEOUT).await, LostReason::Missing);
 }
 
@@ -84,7 +85,7 @@ async fn calls_are_unavailable_until_new_master_is_elected() {
     let mut group = SentinelGroup::start();
     let manager = manager(&group.url(), "one").await;
     assert_acquires(&manager, "job").await;
-    // No sentinel, no new master.
+    // Pause the sentinel, so that no new master is elected.
     group.sentinels[0].pause();
     group.servers[0].kill();
     assert_unavailable(&manager, "job").await;

@@ -21,7 +21,11 @@ async fn restarted_stale_master_gets_no_writes() {
         assert_eq!(lock_keys(&group.servers[1]).len(), 1);
         guard.release().await.unwrap();
     }
-    assert_eq!(role(&group.servers[0]), "master", "the test has looked too late");
+    assert_eq!(
+        role(&group.servers[0]),
+        "master",
+        "the stale master was demoted too early"
+    );
     assert!(group.servers[0].keys().is_empty(), "{:?}", group.servers[0].keys());
 }
 
@@ -39,7 +43,7 @@ async fn lease_survives_hung_master_which_gets_no_later_writes() {
     until_renewed(guard.lease()).await;
     drop(acquire_when_available(&two, "another").await);
     group.servers[0].resume();
-    // Both have left it; now it would take whatever it is sent.
+    // Both managers have moved on. The old master would accept any write that they still sent it.
     for manager in [&one, &two] {
         let guard = acquire_when_available(manager, "after").await;
         assert!(!group.servers[0].exists("lock:after"));
@@ -56,12 +60,13 @@ async fn idle_manager_moves_to_new_master() {
     assert_acquires(&manager, "before").await;
     group.servers[0].pause();
     assert_eq!(group.until_another_master_than(0), 1);
-    // Its connection to the old master was never used meanwhile, and is as good as before.
+    // The manager has not used its connection to the old master meanwhile, so the connection still
+    // works.
     group.servers[0].resume();
     eventually("locks are on the new master", TIMEOUT, async || {
         let guard = acquire_when_available(&manager, "job").await;
         let right = group.servers[1].exists("lock:job");
-        // Where it is wrong, it may be gone with the old master's data.
+        // A lock on the old master may vanish with that server's data, so the release may fail.
         drop(guard.release().await);
         right
     })
@@ -84,7 +89,7 @@ async fn manager_leaves_demoted_master_after_readonly_error() {
         group.servers[1].exists("lock:job")
     })
     .await;
-    // A failover in good order: the connections to the old master stay open.
+    // In a manual failover, the connections to the old master stay open.
     eventually("the sentinel begins a failover", TIMEOUT, async || {
         group.sentinels[0]
             .try_cli(&["SENTINEL", "FAILOVER", "mymaster"])

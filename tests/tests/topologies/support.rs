@@ -1,4 +1,4 @@
-//! Shared helpers: bounds, managers, locks that are watched closely.
+//! Shared helpers: managers, assertions about one call, and waits for the state of servers.
 
 use std::time::{Duration, Instant};
 
@@ -7,49 +7,49 @@ use lock_tests::{
     ClusterGroup, RedisServer, RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within,
 };
 
-/// The longest that a call may take when the backend does not answer.
+/// The documented limit for a call when the backend does not reply.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// A ttl that no test lives to see.
+/// A ttl or a wait that outlasts every test.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 
-/// `key` as it is in Redis, with the default namespace.
+/// Adds the default namespace to `key`.
 pub(crate) fn redis_key(key: &str) -> String {
     format!("lock:{key}")
 }
 
-/// A manager with this owner.
+/// Returns a manager whose locks never expire during a test.
 pub(crate) async fn manager(url: &str, owner: &str) -> LockManager {
     let builder = LockManager::builder().url(url).owner(owner).default_ttl(LONG);
     within(CALL_LIMIT, "connect", builder.connect()).await.unwrap()
 }
 
-/// Two managers on the same locks, as two processes would have them.
+/// Returns two managers for the same locks, as two processes would have them.
 pub(crate) async fn two_managers(url: &str) -> [LockManager; 2] {
     [manager(url, "one").await, manager(url, "two").await]
 }
 
-/// The lock is free for this manager, which takes it quickly and gives it back.
+/// Asserts that the manager acquires and releases the lock at once.
 pub(crate) async fn assert_acquires(manager: &LockManager, key: &str) {
     let guard = within(SOON, key, manager.lock(key).try_acquire()).await.unwrap();
     let guard = guard.unwrap_or_else(|| panic!("{key} is taken"));
     within(SOON, key, guard.release()).await.unwrap();
 }
 
-/// The lock can be had in the end; until then the backend may only be unavailable.
+/// Acquires a free lock. Retries while the backend is unavailable, and panics on a conflict.
 pub(crate) async fn acquire_when_available(manager: &LockManager, key: &str) -> LockGuard {
     let start = Instant::now();
     loop {
         match within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await {
             Ok(Some(guard)) => return guard,
-            Ok(None) => panic!("{key} is free, and yet taken"),
+            Ok(None) => panic!("{key} should be free"),
             Err(error) => assert!(error.is_unavailable(), "{error:?}"),
         }
-        assert!(start.elapsed() < TIMEOUT, "{key} cannot be had within {TIMEOUT:?}");
+        assert!(start.elapsed() < TIMEOUT, "{key} was not acquired within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Nobody can tell whether the lock is free: within 5 s, and never a conflict.
+/// Asserts that a call fails as unavailable within [`CALL_LIMIT`].
 pub(crate) async fn assert_unavailable(manager: &LockManager, key: &str) -> LockError {
     let result = within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await;
     let error = result.expect_err("the backend is unavailable");
@@ -57,10 +57,10 @@ pub(crate) async fn assert_unavailable(manager: &LockManager, key: &str) -> Lock
     error
 }
 
-/// Somebody else holds the lock, and this manager knows it.
+/// Asserts that a call finds the lock held.
 pub(crate) async fn assert_conflict(manager: &LockManager, key: &str) {
     let result = within(CALL_LIMIT, key, manager.lock(key).try_acquire()).await;
-    assert!(result.unwrap().is_none(), "{key} was given out twice");
+    assert!(result.unwrap().is_none(), "{key} was granted twice");
 }
 
 /// Like [`assert_conflict`], but retries while the backend is unavailable.
@@ -79,14 +79,14 @@ pub(crate) async fn assert_not_granted(manager: &LockManager, key: &str) -> bool
     result.is_ok()
 }
 
-/// A lease that is renewed ten times a second, so that what happens to it is noticed soon.
+/// Acquires a lease that is renewed every 100 ms, so that it notices a fault soon.
 pub(crate) async fn hold_with_fast_renewal(manager: &LockManager, key: &str) -> LockGuard {
     let request = manager.lock(key).ttl(Duration::from_secs(60));
     let request = request.renew_every(Duration::from_millis(100));
     within(CALL_LIMIT, key, request.acquire()).await.unwrap()
 }
 
-/// The lease is lost within `bound`; why.
+/// Asserts that the lease is lost within `bound`, and returns the reason.
 pub(crate) async fn assert_lost(guard: &LockGuard, bound: Duration) -> LostReason {
     let reason = within(bound, "the loss", guard.lease().lost()).await;
     assert!(!guard.lease().is_held());
@@ -94,7 +94,7 @@ pub(crate) async fn assert_lost(guard: &LockGuard, bound: Duration) -> LostReaso
     reason
 }
 
-/// Waits until no renewal was confirmed for so long.
+/// Waits until no renewal has been confirmed for `time`.
 pub(crate) async fn until_not_renewed_for(lease: &Lease, time: Duration) {
     let (mut last, mut since) = (lease.remaining(), Instant::now());
     eventually("renewals fail", TIMEOUT + time, async || {
@@ -107,7 +107,7 @@ pub(crate) async fn until_not_renewed_for(lease: &Lease, time: Duration) {
     .await;
 }
 
-/// Waits until nobody of `servers` has a lock any more.
+/// Waits until none of the servers has a lock.
 pub(crate) async fn until_no_lock_is_left(servers: &[RedisServer]) {
     eventually("no lock is left on any server", TIMEOUT, async || {
         servers.iter().all(|server| lock_keys(server).is_empty())
@@ -115,14 +115,14 @@ pub(crate) async fn until_no_lock_is_left(servers: &[RedisServer]) {
     .await;
 }
 
-/// The keys in the default namespace.
+/// Returns the server's locks in the default namespace, without the library's own keys.
 pub(crate) fn lock_keys(server: &RedisServer) -> Vec<String> {
     let mut keys = server.keys();
     keys.retain(|key| key.starts_with("lock:") && !key.starts_with("lock:distributed-lock:"));
     keys
 }
 
-/// A waiter whose re-checks are so rare that none of them is taken for a wake-up.
+/// Starts a waiter that polls so rarely that only a wake-up can get it the lock in time.
 pub(crate) fn start_waiter(manager: &LockManager, key: &str) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let request = manager.lock(key).ttl(LONG).wait(LONG).backoff(min, max);
@@ -190,7 +190,7 @@ pub(crate) fn command_count(servers: &[RedisServer], command: &str) -> usize {
     servers.iter().filter_map(count).sum()
 }
 
-/// Waits until `count` of the servers have a listener for the release of `key`.
+/// Waits until `count` of the servers have a subscriber or a queued waiter for `key`.
 pub(crate) async fn until_subscribed(servers: &[RedisServer], key: &str, count: usize) {
     let channel = format!("lock:distributed-lock:free:{key}");
     eventually("a waiter is in the queue, or has subscribed", TIMEOUT, async || {
@@ -202,13 +202,14 @@ pub(crate) async fn until_subscribed(servers: &[RedisServer], key: &str, count: 
     .await;
 }
 
-/// One node with all slots: it refuses keys of several slots as a sharded server does.
+/// Starts one cluster node that owns all slots. Like a sharded service, it rejects commands whose
+/// keys are in several slots.
 pub(crate) fn sharded_server() -> RedisServer {
     let server = RedisServer::start_with(|config| {
         config.cluster_node();
     });
     server.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
-    eventually_blocking("it serves all slots", TIMEOUT, || {
+    eventually_blocking("the node serves all slots", TIMEOUT, || {
         server.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
     });
     let refused = server.try_cli(&["MSET", "a", "1", "b", "2"]).unwrap_err();

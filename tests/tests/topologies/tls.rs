@@ -14,7 +14,7 @@ async fn connect(url: &str, tls: Tls) -> Result<LockManager, LockError> {
     within(CALL_LIMIT, "connect", builder.connect()).await
 }
 
-/// Trusts this authority, and shows a certificate of it.
+/// Returns options that trust this authority and present a client certificate that it has issued.
 fn trusted_client(authority: &Authority) -> Tls {
     let identity = authority.identity(&["client"]);
     Tls::new()
