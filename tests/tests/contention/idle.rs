@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup};
 use tokio::time::sleep;
 
-use crate::neighbour::Contender;
+use crate::contender::Contender;
 
 /// The period in which wake-ups are counted.
 const WINDOW: Duration = Duration::from_secs(20);

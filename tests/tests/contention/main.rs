@@ -13,24 +13,23 @@
 )]
 
 mod admission;
-mod bounds;
 mod bursts;
-mod callers;
+mod contender;
+mod dead_waiters;
+mod exclusion;
 mod fairness;
-mod foreign;
-mod handed_off;
+mod foreign_clients;
+mod hand_off;
 #[cfg(target_os = "linux")] // only its kernel tells how often each thread woke
 mod idle;
-mod killed;
-mod lost;
-mod neighbour;
-mod options;
+mod mixed_policies;
 mod order;
 mod round_trips;
 mod server_load;
-mod shutdown;
 mod starvation;
 mod support;
 mod timeouts;
-mod turns;
+mod waiter_options;
+mod waiters_after_loss;
+mod waiters_at_shutdown;
 mod wakeups;

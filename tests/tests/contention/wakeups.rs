@@ -8,7 +8,7 @@ use lock_tests::{
     Fixture, Proxy, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, until_waited_for, within,
 };
 
-use crate::neighbour::Contender;
+use crate::contender::Contender;
 use crate::support::{
     LONG, Waiter, assert_all_acquire, connect, drift, hold, ms, polling_request, request, start_waiter, until_queued,
 };

@@ -1,10 +1,13 @@
 //! `redis+cluster://`: locks while a node is down or a master fails over.
 
-use lock_tests::{ClusterGroup, TIMEOUT, eventually, until_renewed, within};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_tests::{ClusterGroup, TIMEOUT, eventually, spawn, until_renewed, within};
 
 use crate::support::{
-    CALL_LIMIT, acquire_when_available, assert_acquires, assert_conflict, assert_conflict_when_available,
-    assert_not_granted, hold_with_fast_renewal, key_on, two_managers,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_conflict_when_available,
+    assert_not_granted, hold_with_fast_renewal, key_on, manager, redis_key, two_managers,
 };
 
 const LOCK: &str = "lock:job";
@@ -96,4 +99,46 @@ async fn locks_work_after_only_seed_node_dies() {
         assert_conflict_when_available(&two, &key).await;
         guard.release().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn dead_or_hung_node_costs_no_lease_on_other_nodes() {
+    let check = async |hangs: bool| {
+        let cluster = ClusterGroup::behind_proxies();
+        let locks = manager(&cluster.url(), "one").await;
+        let keys: Vec<_> = (0..90).map(|number| format!("job:{number}")).collect();
+        let acquire = |key| locks.lock(key).ttl(Duration::from_secs(4)).acquire();
+        let guards = join_all(keys.iter().map(acquire)).await.into_iter().map(Result::unwrap);
+        let guards: Vec<_> = guards.collect();
+        if hangs {
+            cluster.proxy(2).freeze();
+        } else {
+            cluster.proxy(2).refuse(true);
+            cluster.proxy(2).cut();
+        }
+        let on_third = cluster.node(2).keys();
+        let is_affected =
+            |guard: &&lock_runtime::LockGuard| on_third.contains(&redis_key(guard.lease().key().as_str()));
+        let (affected, healthy): (Vec<_>, Vec<_>) = guards.iter().partition(is_affected);
+        assert!(affected.len() > 10 && healthy.len() > 40);
+        let losses = affected.iter().map(|guard| guard.lease().lost());
+        within(TIMEOUT, "the losses", join_all(losses)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(healthy.iter().all(|guard| guard.lease().is_held()), "hangs: {hangs}");
+    };
+    check(true).await;
+    check(false).await;
+}
+
+#[tokio::test]
+async fn multi_key_call_frees_key_while_other_node_hangs() {
+    let cluster = ClusterGroup::behind_proxies();
+    let locks = manager(&cluster.url(), "one").await;
+    let [live, dead] = [0, 2].map(|node| cluster.key_on(node, "lock:job").replacen("lock:", "", 1));
+    assert_acquires(&locks, &dead).await;
+    cluster.proxy(2).freeze();
+    let _call = spawn(locks.lock_all([&live, &dead]).ttl(LONG).wait(LONG).acquire());
+    let is_held = || cluster.node(0).exists(&redis_key(&live));
+    eventually("the call takes the key", TIMEOUT, async || is_held()).await;
+    eventually("the call frees it", Duration::from_secs(3), async || !is_held()).await;
 }

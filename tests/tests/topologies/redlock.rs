@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
-use lock_tests::{RedisServer, RedlockGroup, SOON, TIMEOUT, within};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::traces::Traces;
+use lock_tests::{Proxy, RedisServer, RedlockGroup, SOON, TIMEOUT, eventually, spawn, within};
 
 use crate::support::{
-    CALL_LIMIT, LONG, assert_acquires, assert_conflict, assert_release_wakes, assert_unavailable, lock_keys, manager,
-    two_managers, until_lock_is_on, until_no_lock_is_left, warm_manager,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_conflict, assert_release_wakes,
+    assert_unavailable, lock_keys, manager, two_managers, until_lock_is_on, until_no_lock_is_left, warm_manager,
 };
 
 #[tokio::test]
@@ -163,4 +164,88 @@ async fn release_wakes_waiter_with_or_without_dead_minority() {
     assert_release_wakes(&managers, "first", &group.members, 2).await;
     group.members[0].kill();
     assert_release_wakes(&managers, "second", &group.members[1..], 1).await;
+}
+
+#[distributed_lock(key = "sweep:<round>", on_conflict = "skip", manager = locks)]
+async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError> {
+    Ok(Some(()))
+}
+
+#[tokio::test]
+async fn split_vote_with_dead_server_runs_one_caller_and_warns() {
+    let (mut group, traces) = (RedlockGroup::start(3), Traces::of_process());
+    let replica = async |near: usize| {
+        let rtt = |member| Duration::from_millis(if member == near { 0 } else { 12 });
+        let proxies: Vec<_> = (0..2)
+            .map(|member| Proxy::with_rtt(group.members[member].port(), rtt(member)))
+            .collect();
+        let urls = proxies.iter().map(Proxy::url).chain([group.members[2].url()]);
+        let locks = LockManager::builder().redlock(urls).connect().await.unwrap();
+        acquire_when_available(&locks, "warm-up").await.release().await.unwrap();
+        (proxies, locks)
+    };
+    let replicas = [replica(0).await, replica(1).await];
+    group.members[2].kill();
+    for round in 0..20 {
+        let (one, other) = tokio::join!(sweep(&replicas[0].1, round), sweep(&replicas[1].1, round));
+        assert!(one.unwrap().or(other.unwrap()).is_some(), "both skipped round {round}");
+    }
+    let dead = format!("127.0.0.1:{}", group.members[2].port());
+    let warnings = traces.events(|event| event.is_warning() && event.fields.get("server") == dead);
+    assert_eq!(warnings.len(), 2);
+}
+
+#[tokio::test]
+async fn split_vote_does_not_wait_for_known_hung_server() {
+    let (group, traces) = (RedlockGroup::behind_proxies(3), Traces::of_process());
+    let locks = warm_manager(&group).await;
+    group.proxy(2).freeze();
+    let hanging = format!("127.0.0.1:{}", group.proxy(2).port());
+    eventually("the warning", TIMEOUT, async || {
+        assert_acquires(&locks, "warm-up").await;
+        !traces.events(|event| event.fields.get("server") == hanging).is_empty()
+    })
+    .await;
+    group.members[1].cli(&["SET", "lock:job", "a rival"]);
+    let before = group.proxy(0).requests_with("lock:job");
+    let request = locks.lock("job").wait(Duration::from_secs(3));
+    let error = request.acquire().await.unwrap_err();
+    assert!(
+        error.to_string().contains("no caller has the lock on a majority"),
+        "{error}"
+    );
+    // Each round sends a vote and a release. If each round waited a second for the hung server,
+    // there would be only eight requests.
+    assert!(group.proxy(0).requests_with("lock:job") - before > 8);
+}
+
+/// Freezes all servers, starts `call`, and asserts that each server is sent a request for `key`.
+async fn assert_sent_to_all<T: Send + 'static>(
+    group: &RedlockGroup,
+    key: &str,
+    call: impl Future<Output = T> + Send + 'static,
+) -> T {
+    let members = 0..group.members.len();
+    let sent = |member: usize| group.proxy(member).requests_with(key);
+    let before: Vec<_> = members.clone().map(sent).collect();
+    members.clone().for_each(|member| group.proxy(member).freeze());
+    let call = spawn(call);
+    eventually("each server is sent a request", SOON, async || {
+        members.clone().all(|member| sent(member) > before[member])
+    })
+    .await;
+    members.for_each(|member| group.proxy(member).thaw());
+    within(SOON, "the call", call).await.unwrap()
+}
+
+#[tokio::test]
+async fn requests_reach_all_servers_before_any_reply() {
+    let group = RedlockGroup::behind_proxies(5);
+    let (manager, key) = (warm_manager(&group).await, "job");
+    // The call may wait, so that an attempt that timed out on a busy machine is retried.
+    let acquire = manager.lock(key).ttl(LONG).wait(TIMEOUT).acquire();
+    let guard = assert_sent_to_all(&group, key, acquire).await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2, 3, 4]).await;
+    assert_sent_to_all(&group, key, guard.release()).await.unwrap();
+    until_no_lock_is_left(&group.members).await;
 }

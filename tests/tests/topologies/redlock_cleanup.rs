@@ -1,12 +1,14 @@
 //! `redlock://` leaves no key behind after slow servers, broken connections and cancelled calls.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use lock_tests::{RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within};
 use tokio::runtime::Builder;
 
 use crate::support::{
-    LONG, assert_acquires, hold_with_fast_renewal, until_lock_is_on, until_no_lock_is_left, warm_manager,
+    LONG, acquire_when_available, assert_acquires, hold_with_fast_renewal, manager, until_lock_is_on,
+    until_no_lock_is_left, warm_manager,
 };
 
 #[tokio::test]
@@ -104,4 +106,86 @@ fn runtime_ending_while_servers_lag_leaves_no_key() {
         another.block_on(manager.shutdown(TIMEOUT));
         assert!(group.with_key("lock:job").is_empty());
     }
+}
+
+#[tokio::test]
+async fn release_reaches_paused_server_after_resume() {
+    let group = RedlockGroup::start(3);
+    let manager = warm_manager(&group).await;
+    let guard = manager.lock("job").acquire().await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2]).await;
+    group.members[1].pause();
+    within(SOON, "release", guard.release()).await.unwrap();
+    // For these locks, the server also misses the acquire.
+    for number in 0..10 {
+        assert_acquires(&manager, &format!("job:{number}")).await;
+    }
+    group.members[1].resume();
+    until_no_lock_is_left(&group.members).await;
+    manager.shutdown(TIMEOUT).await;
+    until_no_lock_is_left(&group.members).await;
+}
+
+#[tokio::test]
+async fn release_reaches_unreachable_server_after_reconnect() {
+    let group = RedlockGroup::behind_proxies(3);
+    let manager = manager(&group.url(), "one").await;
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2]).await;
+    group.proxy(1).refuse(true);
+    group.proxy(1).cut();
+    within(SOON, "release", guard.release()).await.unwrap();
+    // Keep the server unreachable until a release has failed.
+    eventually("the release is tried", TIMEOUT, async || group.proxy(1).refused() > 0).await;
+    group.proxy(1).refuse(false);
+    until_no_lock_is_left(&group.members).await;
+}
+
+#[tokio::test]
+async fn release_counts_each_failing_server_once() {
+    let mut group = RedlockGroup::behind_proxies(5);
+    let manager = warm_manager(&group).await;
+    group.members[0].kill();
+    group.members[1].kill();
+    let guard = acquire_when_available(&manager, "job").await;
+    // The two dead servers fail several times before the other three reply.
+    for member in 2..5 {
+        group.proxy(member).delay(Duration::from_millis(300));
+    }
+    within(SOON, "release", guard.release()).await.unwrap();
+    until_no_lock_is_left(&group.members[2..]).await;
+}
+
+#[tokio::test]
+async fn shutdown_waits_for_late_acquire_and_removes_its_key() {
+    let group = RedlockGroup::behind_proxies(3);
+    let manager = warm_manager(&group).await;
+    group.proxy(1).hold_back();
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    let sent = |count: usize| group.proxy(1).requests_with("lock:job") >= count;
+    eventually("the request is sent", TIMEOUT, async || sent(1)).await;
+    within(SOON, "release", guard.release()).await.unwrap();
+    eventually("the release is sent on another connection", TIMEOUT, async || sent(5)).await;
+    let mut shutdown = pin!(manager.shutdown(Duration::ZERO));
+    let early = tokio::time::timeout(Duration::from_millis(500), shutdown.as_mut()).await;
+    group.proxy(1).let_through();
+    assert!(early.is_err(), "the shutdown did not wait for the late request");
+    within(TIMEOUT, "the shutdown", shutdown).await;
+    assert!(!group.members[1].exists("lock:job"));
+}
+
+#[tokio::test]
+async fn cancelled_acquire_leaves_no_key() {
+    let group = RedlockGroup::behind_proxies(3);
+    let manager = warm_manager(&group).await;
+    group.proxy(1).freeze();
+    group.proxy(2).freeze();
+    let acquiring = spawn(manager.lock("job").ttl(LONG).acquire());
+    until_lock_is_on(&group, &[0]).await;
+    acquiring.abort();
+    assert!(acquiring.await.unwrap_err().is_cancelled());
+    group.proxy(1).thaw();
+    group.proxy(2).thaw();
+    manager.shutdown(TIMEOUT).await;
+    until_no_lock_is_left(&group.members).await;
 }

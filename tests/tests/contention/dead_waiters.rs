@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use lock_runtime::{LockManager, LockRequest};
 use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, spawn, within};
 
-use crate::neighbour::Contender;
+use crate::contender::Contender;
 use crate::support::{
     DEAD_WAITER_DELAY, assert_all_acquire, connect, each_hand_off_setting, hold, manager, ms, polling_request, request,
     start_waiter, until_cleaned_up, until_processes_wait, until_queued,
