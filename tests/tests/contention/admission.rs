@@ -36,12 +36,8 @@ async fn concurrent_reads_of_large_cached_result_share_one_reply() {
         assert_eq!(output.unwrap().unwrap().len(), SIZE);
     };
     call("x".repeat(SIZE)).await;
-    let sent = || {
-        info(&server, "stats", "total_net_output_bytes")
-            .unwrap()
-            .parse::<usize>()
-            .unwrap()
-    };
+    let output_bytes = || info(&server, "stats", "total_net_output_bytes");
+    let sent = || output_bytes().unwrap().parse::<usize>().unwrap();
     let before = sent();
     join_all((0..60).map(|_| call(String::new()))).await;
     // A call that begins after the first request needs a second one.
@@ -57,13 +53,8 @@ async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
         let fixture = Fixture::remote(topology, ms(RTT)).await;
         let (locks, other, runs) = (fixture.manager(), fixture.another_manager(), &AtomicU32::new(0));
         let trial = async |step: u64| {
-            let request = |locks: &LockManager| {
-                locks
-                    .lock(format!("job:{step}"))
-                    .wait(LONG)
-                    .hold_at_least(LONG)
-                    .ttl(LONG)
-            };
+            let key = format!("job:{step}");
+            let request = |locks: &LockManager| locks.lock(&key).wait(LONG).hold_at_least(LONG).ttl(LONG);
             let mut waiter = None;
             let body = async {
                 let never = async { Err::<u64, _>(()) };
@@ -86,17 +77,12 @@ async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
 async fn cached_result_does_not_wait_behind_plain_waiter() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
-        let call = async |value: u8| {
-            request(locks)
-                .run_once(LONG, async { Ok::<_, ()>(value) })
-                .await
-                .unwrap()
-        };
-        assert_eq!(call(1).await, Ok(1));
+        let call = |value: u8| request(locks).run_once(LONG, async move { Ok::<_, ()>(value) });
+        assert_eq!(call(1).await.unwrap(), Ok(1));
         let _holder = request(locks).acquire().await.unwrap();
         let _plain = start_waiter(request(locks));
         until_waited_for(locks, "job").await;
-        assert_eq!(within(SOON, "the result", call(2)).await, Ok(1));
+        assert_eq!(within(SOON, "the result", call(2)).await.unwrap(), Ok(1));
     })
     .await;
 }
@@ -124,13 +110,8 @@ async fn holder_with_one_permit_admits_calls_with_more() {
     each_backend(async |fixture: Fixture| {
         let mut holders = vec![request(fixture.manager()).permits(1).acquire().await.unwrap()];
         for _ in 0..3 {
-            holders.extend(
-                request(fixture.another_manager())
-                    .permits(3)
-                    .try_acquire()
-                    .await
-                    .unwrap(),
-            );
+            let permit = request(fixture.another_manager()).permits(3);
+            holders.extend(permit.try_acquire().await.unwrap());
         }
         assert_eq!(holders.len(), 3);
     })

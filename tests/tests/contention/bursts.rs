@@ -141,7 +141,7 @@ async fn all_waiters_of_once_get_result_together() {
             request(locks).backoff(ms(100), ms(200)).run_once(LONG, async {
                 runs.fetch_add(1, Ordering::SeqCst);
                 let finished = finished.lock().unwrap().take();
-                finished.expect("it runs once").await.map(|()| 7)
+                finished.expect("the body runs once").await.map(|()| 7)
             })
         };
         let managers = [fixture.manager(), fixture.another_manager()];
@@ -163,7 +163,7 @@ async fn waiting_processes_read_cached_result_without_acquiring() {
         let mut first = Box::pin(request(fixture.manager()).hold_at_least(LONG).run_once(LONG, finished));
         let is_held = async || third.inspect("job").await.unwrap().is_some();
         poll_until(&mut first, eventually("the lock is held", TIMEOUT, is_held)).await;
-        let wait = |locks| request(locks).run_once(LONG, async { Err::<(), _>("it has run again") });
+        let wait = |locks| request(locks).run_once(LONG, async { Err::<(), _>("the body ran again") });
         let mut others = Box::pin(join_all([fixture.another_manager(), &third].map(wait)));
         poll_until(&mut others, until_calls_wait(&third, 2)).await;
         finish.send(()).unwrap();
@@ -227,12 +227,8 @@ async fn cached_result_reads_keep_plain_waiters_queue_position() {
     let holder = hold(others).await;
     let refund = start_waiter(request(locks));
     until_calls_wait(others, 1).await;
-    let token = || {
-        fixture
-            .database()
-            .unwrap()
-            .sql("SELECT token FROM distributed_lock.waiter")
-    };
+    let database = fixture.database().unwrap();
+    let token = || database.sql("SELECT token FROM distributed_lock.waiter");
     let (position, polls) = (token(), || fixture.proxies()[0].requests_with("waited_ms"));
     let replays = async {
         loop {
@@ -240,11 +236,8 @@ async fn cached_result_reads_keep_plain_waiters_queue_position() {
         }
     };
     let before = polls();
-    poll_until(
-        replays,
-        eventually("the waiter polls", TIMEOUT, async || polls() >= before + 3),
-    )
-    .await;
+    let has_polled = async || polls() >= before + 3;
+    poll_until(replays, eventually("the waiter polls", TIMEOUT, has_polled)).await;
     assert_eq!(token(), position);
     drop(holder);
     drop(within(TIMEOUT, "the waiter", refund).await.unwrap());
@@ -272,14 +265,8 @@ async fn multi_key_readers_share_position_and_are_admitted_together() {
     for topology in SERVERS {
         let fixture = with_high_latency(topology).await;
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
-        let report = |account| {
-            start_waiter(
-                locks
-                    .lock_all([format!("account:{account}"), "job".to_owned()])
-                    .shared()
-                    .wait(LONG),
-            )
-        };
+        let keys = |account| [format!("account:{account}"), "job".to_owned()];
+        let report = |account| start_waiter(locks.lock_all(keys(account)).shared().wait(LONG));
         let reports: Vec<_> = (0..CROWD).map(report).collect();
         until_calls_wait(locks, CROWD).await;
         assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
@@ -312,10 +299,8 @@ async fn conflict_takes_one_round_trip() {
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     // Load the script that older servers need.
     request(locks).run(async {}).await.unwrap();
-    fixture
-        .server()
-        .unwrap()
-        .cli(&["SET", "lock:theirs", "x", "PX", "600000"]);
+    let server = fixture.server().unwrap();
+    server.cli(&["SET", "lock:theirs", "x", "PX", "600000"]);
     let error = locks.lock("theirs").wait(Duration::ZERO).acquire().await.unwrap_err();
     assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
     assert_eq!(proxy.requests_with("lock:theirs"), 1);

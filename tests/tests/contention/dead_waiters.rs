@@ -22,7 +22,7 @@ async fn killed_first_waiter_delays_others_briefly() {
         ("seldom", polling_request),
         ("usual", request),
     ];
-    let checks = cases.map(async |(backoff, behind)| {
+    for (backoff, behind) in cases {
         let fixture = Fixture::redis().await;
         let guard = hold(fixture.manager()).await;
         let mut first = Contender::start(fixture.url(), true).await;
@@ -37,9 +37,6 @@ async fn killed_first_waiter_delays_others_briefly() {
         assert_all_acquire(DEAD_WAITER_DELAY + SOON, waiters).await;
         assert!(!first.has_acquired());
         until_cleaned_up(&fixture).await;
-    });
-    for check in checks {
-        check.await;
     }
 }
 
@@ -134,11 +131,7 @@ async fn dropping_runtime_of_first_waiter_blocks_no_other() {
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let first = locks.clone();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(1)
-                .enable_all()
-                .build()
-                .unwrap();
+            let runtime = tokio::runtime::Runtime::new().unwrap();
             let _inside = runtime.enter();
             let _first = start_waiter(request(&first));
             requested.send(()).unwrap();

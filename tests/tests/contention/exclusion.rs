@@ -4,10 +4,11 @@
 use futures_util::future::join_all;
 use lock_runtime::{LockManager, current};
 use lock_tests::{Fixture, RedisServer, TIMEOUT, each_backend, spawn, within};
+use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
-use crate::support::{CriticalSection, LONG, each_hand_off_setting, manager};
+use crate::support::{CriticalSection, each_hand_off_setting, manager, polling_request};
 
 const TASKS: usize = 64;
 const TURNS: usize = 5;
@@ -37,7 +38,7 @@ async fn assert_all_tasks_take_turns(managers: &[LockManager]) {
                         let _entry = section.enter(id, &current().unwrap());
                         yield_now().await;
                     };
-                    locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
+                    polling_request(&locks).run(body).await.unwrap();
                 }
             })
         })
@@ -67,12 +68,7 @@ async fn managers_with_and_without_hand_off_exclude_each_other() {
 
 #[test]
 fn tasks_on_two_runtimes_exclude_each_other() {
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap()
-    };
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let server = RedisServer::start();
     let locks = runtime().block_on(LockManager::connect(&server.url())).unwrap();
     let section = CriticalSection::default();
@@ -86,7 +82,7 @@ fn tasks_on_two_runtimes_exclude_each_other() {
                             let _entry = section.enter(half * 32 + number % 32, &current().unwrap());
                             yield_now().await;
                         };
-                        locks.lock("job").ttl(LONG).wait(LONG).run(body).await.unwrap();
+                        polling_request(locks).run(body).await.unwrap();
                     });
                     within(TIMEOUT, "all turns", join_all(calls)).await;
                 });
@@ -111,7 +107,7 @@ async fn panicking_and_cancelled_bodies_never_overlap() {
                         end(id, &drop_me).await;
                     };
                     tokio::select! {
-                        ran = locks.lock("job").ttl(LONG).wait(LONG).run(body) => ran.unwrap(),
+                        ran = polling_request(&locks).run(body) => ran.unwrap(),
                         () = drop_me.notified() => {}
                     }
                 })

@@ -25,15 +25,20 @@ async fn contended_holds(hand_off: bool) -> Vec<Hold> {
     }
     contenders[0].until_more_holds(if hand_off { 500 } else { 150 }).await;
     let holds = holds(&mut contenders.iter_mut().collect::<Vec<_>>()).await;
-    let first = |process| holds.iter().find(|hold| hold.process == process).map(|hold| hold.began);
-    let last = |process| {
+    let starts = |process| {
         holds
             .iter()
-            .rfind(|hold| hold.process == process)
+            .filter(move |hold| hold.process == process)
             .map(|hold| hold.began)
     };
-    let begun = (0..PROCESSES).map(|process| first(process).unwrap()).max().unwrap();
-    let ended = (0..PROCESSES).map(|process| last(process).unwrap()).min().unwrap();
+    let begun = (0..PROCESSES)
+        .map(|process| starts(process).min().unwrap())
+        .max()
+        .unwrap();
+    let ended = (0..PROCESSES)
+        .map(|process| starts(process).max().unwrap())
+        .min()
+        .unwrap();
     let all_there = holds.iter().filter(|hold| (begun..=ended).contains(&hold.began));
     all_there.copied().collect()
 }

@@ -52,7 +52,7 @@ async fn foreign_client_cannot_acquire_during_hand_offs() {
             guard.release().await.unwrap();
         }
     });
-    within(TIMEOUT, "all are served", join_all(calls)).await;
+    within(TIMEOUT, "all calls run", join_all(calls)).await;
 
     shared.end.store(true, Ordering::SeqCst);
     tokio::task::spawn_blocking(|| foreign.join().unwrap()).await.unwrap();

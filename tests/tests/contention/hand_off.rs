@@ -75,9 +75,9 @@ async fn lease_is_not_handed_off_to_call_after_grant() {
         // A call that starts within a millisecond of the grant still counts as having waited for
         // it.
         eventually("a millisecond has passed", SOON, async || got.elapsed() > ms(1)).await;
-        let waiters = start_waiter(request(&locks));
+        let waiter = start_waiter(request(&locks));
         guard.release().await.unwrap();
-        let guard = soon("the waiter is served", waiters).await.unwrap();
+        let guard = soon("the waiter", waiter).await.unwrap();
         assert_ne!(server.get("lock:job"), before, "the lease was handed off to a newcomer");
         guard.release().await.unwrap();
     }
@@ -172,7 +172,7 @@ async fn lost_lease_is_not_handed_off_again() {
     assert!(guard.release().await.unwrap_err().is_lost());
     let section = CriticalSection::default();
     for call in waiters {
-        let guard = soon("a waiter is served", call).await.unwrap();
+        let guard = soon("a waiter", call).await.unwrap();
         assert!(guard.fence() > fence);
         let _entry = section.enter(0, guard.lease());
         assert_ne!(Some(server.get("lock:job").unwrap()), before);
@@ -219,7 +219,7 @@ async fn enter_until_drop(
     tokens: &Mutex<HashSet<String>>,
     mut slow: SlowDrop,
 ) -> Result<(), LockError> {
-    let holder = locks.inspect("job").await?.expect("it is held");
+    let holder = locks.inspect("job").await?.expect("the lock is held");
     tokens.lock().unwrap().insert(holder.token().to_owned());
     slow.keep(section.enter(id, &current().unwrap()));
     match id % 3 {

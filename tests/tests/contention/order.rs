@@ -30,7 +30,7 @@ async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
     for waits in [one.lock("job").shared(), one.lock_all(["job", "other"])] {
         for _ in 0..10 {
             let guard = hold(two).await;
-            let waiters = spawn(waits.clone().wait(TIMEOUT).acquire());
+            let waiter = spawn(waits.clone().wait(TIMEOUT).acquire());
             until_processes_wait(&fixture, 1).await;
             let late = two.clone();
             let comes_later = spawn(async move {
@@ -44,7 +44,7 @@ async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
             // checks for waiters.
             assert!(two.force_release("job").await.unwrap());
             drop(guard);
-            let first = within(TIMEOUT, "the waiter", waiters).await.unwrap().unwrap();
+            let first = within(TIMEOUT, "the waiter", waiter).await.unwrap().unwrap();
             let fence = first.fence();
             first.release().await.unwrap();
             assert!(within(TIMEOUT, "the later call", comes_later).await.unwrap() > fence);
@@ -83,14 +83,14 @@ async fn try_acquire_does_not_overtake_waiter() {
     for hand_off in [true, false] {
         let locks = manager(&fixture, hand_off).await;
         let guard = hold(&locks).await;
-        let waiters = start_waiter(request(&locks));
+        let waiter = start_waiter(request(&locks));
         until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
         for other in [&locks, fixture.another_manager()] {
             let now = soon("the refusal", other.lock("job").try_acquire()).await.unwrap();
             assert!(now.is_none(), "{now:?} overtook the waiter");
         }
-        let guard = soon("the waiter is served", waiters).await.unwrap();
+        let guard = soon("the waiter", waiter).await.unwrap();
         guard.release().await.unwrap();
     }
 }

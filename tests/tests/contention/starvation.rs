@@ -22,12 +22,8 @@ async fn run_forever<F: Future>(ends: &AtomicUsize, call: impl Fn() -> F) {
 }
 
 async fn use_key(locks: &LockManager, key: &str) {
-    locks
-        .lock(key)
-        .wait(LONG)
-        .run(async { sleep(ms(30)).await })
-        .await
-        .unwrap();
+    let body = async { sleep(ms(30)).await };
+    locks.lock(key).wait(LONG).run(body).await.unwrap();
 }
 
 async fn until_busy(ends: &AtomicUsize) {
@@ -199,18 +195,16 @@ async fn try_acquire_cannot_slip_between_release_and_waiter() {
 async fn polling_foreign_client_gets_turns_in_empty_namespace() {
     for turns in [Some(false), None] {
         let server = RedisServer::start();
-        let connect = |turns: Option<bool>| {
-            let builder = LockManager::builder().url(server.url()).namespace("");
-            turns
-                .into_iter()
-                .fold(builder, |builder, turns| builder.turns_for_pollers(turns))
-                .connect()
-        };
-        let (managers, ends) = (join_all([turns; 3].map(connect)).await, &AtomicUsize::new(0));
-        let callers = managers
-            .iter()
-            .flatten()
-            .map(|locks| run_forever(ends, move || use_key(locks, "job")));
+        let mut builder = LockManager::builder().url(server.url()).namespace("");
+        if let Some(turns) = turns {
+            builder = builder.turns_for_pollers(turns);
+        }
+        let (managers, ends) = (
+            join_all([(); 3].map(|()| builder.clone().connect())).await,
+            &AtomicUsize::new(0),
+        );
+        let use_forever = |locks| run_forever(ends, move || use_key(locks, "job"));
+        let callers = managers.iter().flatten().map(use_forever);
         poll_until(join_all(callers), async {
             until_busy(ends).await;
             assert_eq!(server.cli(&["KEYS", "*"]).contains(":gap:"), turns.is_none());

@@ -107,6 +107,11 @@ pub(crate) async fn start_waiters(
     waiters
 }
 
+/// Awaits a waiter, which must acquire the lock within [`SOON`], and releases its lock.
+pub(crate) async fn acquire_and_release(waiter: Waiter) {
+    soon("the next waiter", waiter).await.unwrap().release().await.unwrap();
+}
+
 /// Waits until the server's wait queue has this many processes.
 pub(crate) async fn until_queued(server: &RedisServer, processes: usize) {
     let is_queued = async || server.queue_length("job") == processes;

@@ -7,8 +7,8 @@ use lock_runtime::{LockRequest, LostReason};
 use lock_tests::{Fixture, SOON, TIMEOUT, each_backend, eventually, within};
 
 use crate::support::{
-    LONG, drift, each_hand_off_setting, hold, manager, ms, request, soon, start_waiter, start_waiters,
-    until_processes_wait,
+    LONG, acquire_and_release, drift, each_hand_off_setting, hold, manager, ms, request, soon, start_waiter,
+    start_waiters, until_processes_wait,
 };
 
 /// A function that sets a waiter's options, and the ttl that it sets.
@@ -51,17 +51,11 @@ async fn each_waiter_starts_with_validity_of_own_ttl() {
             }
             if let Some(server) = fixture.server() {
                 let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
-                assert!(
-                    on_server <= ttl,
-                    "{id}: {on_server:?} on the server, with a ttl of {ttl:?}"
-                );
+                assert!(on_server <= ttl, "{id}: {on_server:?} exceeds {ttl:?}");
                 let left = guard.lease().remaining();
                 let on_server = on_server.max(server.ttl("lock:job").unwrap());
                 // A renewal may come between the reads, so the server's longer time counts.
-                assert!(
-                    left <= on_server + ms(100),
-                    "{id}: {left:?}, but {on_server:?} on the server"
-                );
+                assert!(left <= on_server + ms(100), "{id}: {left:?} exceeds {on_server:?}");
             }
             tokio::time::sleep(ms(15)).await;
             released = Instant::now();
@@ -80,7 +74,7 @@ async fn waiters_lease_soon_reaches_its_full_ttl() {
         let waiters = start_waiters(fixture, requests).await;
         guard.release().await.unwrap();
         for (number, call) in waiters.into_iter().enumerate() {
-            let guard = soon("the next is served", call).await.unwrap();
+            let guard = soon("the next waiter", call).await.unwrap();
             let ttl = if number == 2 { ttl / 3 } else { ttl };
             eventually("the lease has its full ttl", SOON, async || {
                 guard.lease().remaining() > ttl * 3 / 4
@@ -98,12 +92,12 @@ async fn unrenewed_lease_gets_full_ttl_after_long_wait() {
         let ttl = ms(1000);
         for holder in [&locks, fixture.another_manager()] {
             let guard = hold(holder).await;
-            let waiters = start_waiter(request(&locks).ttl(ttl).never_renew());
+            let waiter = start_waiter(request(&locks).ttl(ttl).never_renew());
             until_processes_wait(fixture, 1).await;
             tokio::time::sleep(ms(800)).await;
             let ended = Instant::now();
             guard.release().await.unwrap();
-            let guard = soon("it is served", waiters).await.unwrap();
+            let guard = soon("the waiter", waiter).await.unwrap();
             let valid_until = Instant::now() + guard.lease().remaining();
             let short = (ended + ttl - drift(ttl)).saturating_duration_since(valid_until);
             assert!(short < ttl / 10, "the lease lacks {short:?} of {ttl:?}");
@@ -124,12 +118,7 @@ async fn unrenewed_lease_expires_despite_renewing_previous_holder() {
         let never = start_waiter(request(&locks).ttl(ttl).never_renew());
         let behind = start_waiter(request(&locks).ttl(ttl));
         guard.release().await.unwrap();
-        soon("the previous waiter", before)
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(before).await;
         let never = soon("the waiter without renewal", never).await.unwrap();
         let began = Instant::now();
         let behind = within(ttl + SOON, "the next waiter", behind).await.unwrap();
@@ -179,12 +168,7 @@ async fn waiter_does_not_inherit_max_hold() {
         until_processes_wait(&fixture, 1).await;
         let free = start_waiter(request(&locks).ttl(ms(1000)));
         guard.release().await.unwrap();
-        soon("the waiter with max_hold", limited)
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(limited).await;
         let free = soon("the waiter without max_hold", free).await.unwrap();
         let start = Instant::now();
         eventually("the other's max_hold is over", TIMEOUT, async || {
@@ -214,13 +198,10 @@ async fn hold_at_least_also_blocks_local_waiters() {
         keeps.release().await.unwrap();
         let next = futures_util::future::select(same, other);
         let (next, rest) = within(least + SOON, "the next", next).await.factor_first();
-        assert!(
-            ended.elapsed() >= least - ms(1),
-            "the next came after {:?}",
-            ended.elapsed()
-        );
+        let delay = ended.elapsed();
+        assert!(delay >= least - ms(1), "the next waiter acquired after {delay:?}");
         next.unwrap().release().await.unwrap();
-        soon("the last", rest).await.unwrap().release().await.unwrap();
+        acquire_and_release(rest.into_inner()).await;
     })
     .await;
 }
@@ -232,11 +213,11 @@ async fn waiter_does_not_inherit_hold_at_least() {
         let guard = hold(fixture.another_manager()).await;
         let keeps = start_waiter(request(&locks).hold_at_least(ms(200)));
         until_processes_wait(&fixture, 1).await;
-        let mut waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
+        let waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
         guard.release().await.unwrap();
-        soon("the first waiter", keeps).await.unwrap().release().await.unwrap();
-        for call in waiters.drain(..) {
-            soon("the next", call).await.unwrap().release().await.unwrap();
+        acquire_and_release(keeps).await;
+        for call in waiters {
+            acquire_and_release(call).await;
         }
         // The call needs a short wait, because the lock may briefly be reserved for a queue
         // position that no waiter uses any more.

@@ -18,14 +18,8 @@ fn alert_request(locks: &LockManager) -> LockRequest {
 
 /// Returns a holder, five waiters in its process, and five in another one.
 async fn holder_and_waiters(url: &str, hand_off: bool) -> (LockGuard, Vec<Waiter>) {
-    let connect = async || {
-        LockManager::builder()
-            .url(url)
-            .hand_off(hand_off)
-            .connect()
-            .await
-            .unwrap()
-    };
+    let builder = LockManager::builder().url(url).hand_off(hand_off);
+    let connect = async || builder.clone().connect().await.unwrap();
     let (one, two, previous) = (connect().await, connect().await, connect().await);
     let until_waiting = async |processes| {
         let is_queued = async || previous.inspect("job").await.unwrap().unwrap().waiting().len() == processes;

@@ -50,12 +50,7 @@ async fn shutdown_lets_running_body_finish_and_admits_no_waiter() {
             open.notify_one();
             within(SOON * 2, "the shutdown ends", ends).await;
         };
-        let (first, ()) = within(
-            TIMEOUT,
-            "the body and the shutdown",
-            futures_util::future::join(first, rest),
-        )
-        .await;
+        let (first, ()) = within(TIMEOUT, "the shutdown", async { tokio::join!(first, rest) }).await;
         first.unwrap();
         assert_eq!(section.entries(), [0]);
         assert!(fixture.manager().inspect("job").await.unwrap().is_none());

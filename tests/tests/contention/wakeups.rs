@@ -146,12 +146,12 @@ async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
         let mut holder = Contender::start(&server.url(), true).await;
         holder.send("keep job 1000 seldom");
         holder.until_acquired().await;
-        let waiters = start_waiter(request(&locks));
+        let waiter = start_waiter(request(&locks));
         until_queued(&server, 1).await;
         holder.kill();
         let left = server.ttl("lock:job").unwrap();
         let free = Instant::now() + left;
-        let guard = within(left + SOON, "the waiter", waiters).await.unwrap();
+        let guard = within(left + SOON, "the waiter", waiter).await.unwrap();
         late.push(Instant::now().saturating_duration_since(free));
         guard.release().await.unwrap();
     }
@@ -167,13 +167,13 @@ async fn waiter_wakes_at_expiry_of_holder_that_acquired_meanwhile() {
     let mut holder = Contender::start(&server.url(), true).await;
     holder.send("keep job 1500 seldom");
     until_queued(&server, 1).await;
-    let waiters = start_waiter(request(&locks));
+    let waiter = start_waiter(request(&locks));
     until_queued(&server, 2).await;
     guard.release().await.unwrap();
     holder.until_acquired().await;
     holder.kill();
     let left = server.ttl("lock:job").unwrap();
-    drop(within(left + SOON, "the waiter", waiters).await.unwrap());
+    drop(within(left + SOON, "the waiter", waiter).await.unwrap());
 }
 
 #[tokio::test]
@@ -197,8 +197,8 @@ async fn waiter_wakes_at_expiry_without_active_expiry_on_server() {
     let (holder, locks) = (connect(&server).await, connect(&server).await);
     let ttl = ms(1200);
     let _holder = request(&holder).ttl(ttl).never_renew().acquire().await.unwrap();
-    let waiters = start_waiter(request(&locks));
-    let guard = within(ttl + SOON, "the waiter", waiters).await.unwrap();
+    let waiter = start_waiter(request(&locks));
+    let guard = within(ttl + SOON, "the waiter", waiter).await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -208,12 +208,12 @@ async fn waiter_does_not_acquire_while_holder_keeps_renewing() {
     let (holder, locks) = (connect(&server).await, connect(&server).await);
     let ttl = Duration::from_secs(1);
     let guard = holder.lock("job").ttl(ttl).acquire().await.unwrap();
-    let mut waiters = start_waiter(request(&locks));
-    let early = tokio::time::timeout(ttl * 3, &mut waiters).await;
+    let mut waiter = start_waiter(request(&locks));
+    let early = tokio::time::timeout(ttl * 3, &mut waiter).await;
     assert!(early.is_err(), "the waiter acquired a held lock");
     guard.lease().ensure_held().unwrap();
     guard.release().await.unwrap();
-    let guard = within(SOON, "the waiter is woken", waiters).await.unwrap();
+    let guard = within(SOON, "the waiter is woken", waiter).await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -227,8 +227,8 @@ async fn release_wakes_waiter_in_namespace_with_space() {
     );
     let guard = hold(&holder).await;
     let rarely = Duration::from_secs(50);
-    let waiters = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
+    let waiter = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
     until_waited_for(&holder, "job").await;
     guard.release().await.unwrap();
-    drop(within(SOON, "the waiter", waiters).await.unwrap().unwrap());
+    drop(within(SOON, "the waiter", waiter).await.unwrap().unwrap());
 }

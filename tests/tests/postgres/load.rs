@@ -240,12 +240,8 @@ async fn old_snapshot_causes_warning_but_no_long_scan() {
         server.sql("DO $$ BEGIN FOR i IN 1 .. 2100 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$");
         hold(&locks, "a").await.release().await.unwrap();
     }
-    assert_eq!(
-        traces
-            .events(|event| event.is_warning() && event.fields.say("old snapshot"))
-            .len(),
-        1
-    );
+    let warnings = traces.events(|event| event.is_warning() && event.fields.say("old snapshot"));
+    assert_eq!(warnings.len(), 1);
 
     let guard = hold(&locks, "a").await;
     let request = r#"{"do": "acquire", "names": ["lock:a"], "token": "00000000-0000-4000-8000-000000000000", "value": "",

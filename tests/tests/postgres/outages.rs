@@ -69,12 +69,8 @@ async fn full_disk_is_reported_as_unavailable() {
         std::fs::rename(&file, &saved).unwrap();
         std::os::unix::fs::symlink("/dev/full", &file).unwrap();
         server.restart();
-        let names_disk = async || {
-            unavailable(&locks)
-                .await
-                .to_string()
-                .contains("disk of the server is full")
-        };
+        let text = async || unavailable(&locks).await.to_string();
+        let names_disk = async || text().await.contains("disk of the server is full");
         eventually("the error", TIMEOUT, names_disk).await;
         std::fs::rename(saved, file).unwrap();
         server.restart();

@@ -101,13 +101,8 @@ async fn waiter_behind_pooler_listens_only_with_notifications_url() {
     let proxy = lock_tests::Proxy::to_port(database.port());
     assert!(delay(&fixture, &connect(&database.url_at(proxy.port())).await).await < SECOND);
     assert_eq!(proxy.requests_with("LISTEN"), 0);
-    let direct = fixture
-        .builder()
-        .notifications_url(database.direct_url())
-        .connect()
-        .await
-        .unwrap();
-    assert!(delay(&fixture, &direct).await < SECOND / 4);
+    let direct = fixture.builder().notifications_url(database.direct_url());
+    assert!(delay(&fixture, &direct.connect().await.unwrap()).await < SECOND / 4);
 }
 
 #[tokio::test]

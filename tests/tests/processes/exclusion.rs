@@ -63,15 +63,10 @@ impl Child {
     }
 }
 
-/// Sums the numbers of all `name=number` words in the outputs.
-fn sum(outputs: &[String], name: &str) -> u64 {
-    let prefix = format!("{name}=");
-    outputs
-        .iter()
-        .flat_map(|text| text.split_whitespace())
-        .filter_map(|word| word.strip_prefix(&prefix))
-        .map(|number| number.parse::<u64>().unwrap())
-        .sum()
+/// Sums the numbers of all `name=number` words in the output.
+fn count(output: &str, name: &str) -> u64 {
+    let number = |word: &str| Some(word.strip_prefix(name)?.strip_prefix('=')?.parse::<u64>().unwrap());
+    output.split_whitespace().filter_map(number).sum()
 }
 
 /// Pauses a worker between its read and its write under the hot lock, and returns its index.
@@ -140,7 +135,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         resource.counters().len() > 20 && resource.look(HOT).accepted > 300
     });
 
-    let unpaused: Vec<bool> = workers.iter().map(|worker| !paused.contains(&worker.pid())).collect();
+    let was_paused: Vec<bool> = workers.iter().map(|worker| paused.contains(&worker.pid())).collect();
     let outputs: Vec<String> = workers.into_iter().map(Child::finish).collect();
     let counters: Vec<Counter> = resource
         .counters()
@@ -166,23 +161,12 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         total(|counter| counter.stopped) > 0,
         "no overlap happened, so this test showed nothing"
     );
-    for text in &outputs {
-        assert!(
-            sum(std::slice::from_ref(text), "done") > 0,
-            "a process never got a lock: {text}"
-        );
+    for (output, was_paused) in outputs.iter().zip(was_paused) {
+        assert!(count(output, "done") > 0, "a process never got a lock: {output}");
+        // Only a pause can make a request time out, because the server stays up.
+        assert!(was_paused || count(output, "unavailable") == 0, "{output}");
     }
     check_histories(records.path());
-    let unpaused: Vec<String> = outputs
-        .into_iter()
-        .zip(unpaused)
-        .filter_map(|(text, unpaused)| unpaused.then_some(text))
-        .collect();
-    assert_eq!(
-        sum(&unpaused, "unavailable"),
-        0,
-        "calls failed although the server was up: {unpaused:?}"
-    );
 
     // The locks of killed processes expire. The other processes have released theirs.
     let is_lock = |key: &String| !key.starts_with("lock:distributed-lock:");

@@ -145,14 +145,8 @@ async fn redis_py_excludes_us_until_it_releases() {
     let (server, manager) = without_namespace().await;
     let script = "lock = Lock(client, 'order:42', timeout=60)\nprint(lock.acquire(blocking=False))\nlock.release()";
     assert_eq!(redis_py(&python, &server, script), "True");
-    manager
-        .lock("order:42")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let guard = manager.lock("order:42").try_acquire().await.unwrap();
+    guard.expect("the lock is free").release().await.unwrap();
     assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
 }

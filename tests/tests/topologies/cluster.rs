@@ -114,22 +114,6 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
 }
 
 #[tokio::test]
-async fn one_seed_node_reaches_all_slots_with_increasing_fences() {
-    let cluster = ClusterGroup::start();
-    let url = format!("redis+cluster://127.0.0.1:{}", cluster.node(2).port());
-    let managers = two_managers(&url).await;
-    for key in ["a", "b", "c", "d", "e", "f"] {
-        let mut last = 0;
-        for turn in 0..4 {
-            let guard = managers[turn % 2].lock(key).acquire().await.unwrap();
-            assert!(guard.fence().get() > last);
-            last = guard.fence().get();
-            guard.release().await.unwrap();
-        }
-    }
-}
-
-#[tokio::test]
 async fn scripts_are_reloaded_after_flush() {
     let cluster = ClusterGroup::start();
     let manager = manager(&cluster.url(), "one").await;

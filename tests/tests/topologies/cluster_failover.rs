@@ -21,40 +21,32 @@ async fn until_replicated(cluster: &ClusterGroup, node: usize) {
 }
 
 #[tokio::test]
-async fn replicated_lease_survives_killed_master() {
-    let mut cluster = ClusterGroup::with_replicas();
-    let [one, two] = two_managers(&cluster.url()).await;
-    let slot = cluster.slot_of(LOCK);
-    let old = cluster.master_of(slot);
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    until_replicated(&cluster, old).await;
-    cluster.kill(old);
-    assert_not_granted(&two, "job").await;
-    let new = cluster.until_another_master_than(old, slot);
-    until_renewed(guard.lease()).await;
-    assert_conflict_when_available(&two, "job").await;
-    let fence = guard.fence();
-    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
-    let next = acquire_when_available(&two, "job").await;
-    assert!(next.fence() > fence);
-    assert!(cluster.node(new).exists(LOCK));
-}
-
-#[tokio::test]
-async fn replicated_lease_survives_hung_master() {
-    let mut cluster = ClusterGroup::with_replicas();
-    let [one, two] = two_managers(&cluster.url()).await;
-    let slot = cluster.slot_of(LOCK);
-    let old = cluster.master_of(slot);
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    until_replicated(&cluster, old).await;
-    cluster.pause(old);
-    assert_not_granted(&two, "job").await;
-    let _new = cluster.until_another_master_than(old, slot);
-    until_renewed(guard.lease()).await;
-    cluster.resume(old);
-    until_renewed(guard.lease()).await;
-    assert_conflict_when_available(&two, "job").await;
+async fn replicated_lease_survives_killed_or_hung_master() {
+    for is_killed in [true, false] {
+        let mut cluster = ClusterGroup::with_replicas();
+        let [one, two] = two_managers(&cluster.url()).await;
+        let (slot, old) = (cluster.slot_of(LOCK), cluster.node_of(LOCK));
+        let guard = hold_with_fast_renewal(&one, "job").await;
+        until_replicated(&cluster, old).await;
+        if is_killed {
+            cluster.kill(old);
+        } else {
+            cluster.pause(old);
+        }
+        assert_not_granted(&two, "job").await;
+        let new = cluster.until_another_master_than(old, slot);
+        until_renewed(guard.lease()).await;
+        if !is_killed {
+            cluster.resume(old);
+            until_renewed(guard.lease()).await;
+        }
+        assert_conflict_when_available(&two, "job").await;
+        let fence = guard.fence();
+        within(CALL_LIMIT, "release", guard.release()).await.unwrap();
+        let next = acquire_when_available(&two, "job").await;
+        assert!(next.fence() > fence);
+        assert!(cluster.node(new).exists(LOCK));
+    }
 }
 
 #[tokio::test]

@@ -49,35 +49,21 @@ async fn well_configured_server_causes_no_warning() {
 }
 
 #[tokio::test]
-async fn eviction_check_covers_each_redlock_server() {
+async fn eviction_check_covers_servers_of_every_topology() {
     collector::install();
-    let group = RedlockGroup::start(3);
-    evict(&group.members[1], "volatile-ttl");
-    assert_acquires(&manager(&group.url(), "one").await, "job").await;
-    until_warning("the policy", |text| mentions_eviction(text, &group.members[1])).await;
-    assert!(warnings_of(&group.members[0]).is_empty());
-}
-
-#[tokio::test]
-async fn eviction_check_covers_sentinel_master() {
-    collector::install();
-    let group = SentinelGroup::start();
-    evict(&group.servers[0], "allkeys-lfu");
-    assert_acquires(&manager(&group.url(), "one").await, "job").await;
-    until_warning("the policy", |text| mentions_eviction(text, &group.servers[0])).await;
-}
-
-#[tokio::test]
-async fn eviction_check_covers_each_cluster_node() {
-    collector::install();
-    let cluster = ClusterGroup::start();
-    for node in cluster.nodes() {
-        evict(node, "allkeys-random");
+    let (redlock, sentinels, cluster) = (RedlockGroup::start(3), SentinelGroup::start(), ClusterGroup::start());
+    for (url, servers, policy) in [
+        (redlock.url(), &redlock.members[1..2], "volatile-ttl"),
+        (sentinels.url(), &sentinels.servers[..1], "allkeys-lfu"),
+        (cluster.url(), cluster.nodes(), "allkeys-random"),
+    ] {
+        servers.iter().for_each(|server| evict(server, policy));
+        assert_acquires(&manager(&url, "one").await, "job").await;
+        for server in servers {
+            until_warning("the policy", |text| mentions_eviction(text, server)).await;
+        }
     }
-    assert_acquires(&manager(&cluster.url(), "one").await, "job").await;
-    for node in cluster.nodes() {
-        until_warning("the policy", |text| mentions_eviction(text, node)).await;
-    }
+    assert!(warnings_of(&redlock.members[0]).is_empty());
 }
 
 #[tokio::test]
@@ -103,16 +89,10 @@ async fn connecting_to_replica_fails_or_warns() {
 async fn denied_info_and_config_cause_info_event_only() {
     collector::install();
     let server = evicting_server();
-    server.user(
-        "locker",
-        "correct-horse",
-        &["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"],
-    );
-    assert_acquires(
-        &manager(&server.url_with("locker:correct-horse@", ""), "one").await,
-        "job",
-    )
-    .await;
+    let rules = ["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"];
+    server.user("locker", "correct-horse", &rules);
+    let url = server.url_with("locker:correct-horse@", "");
+    assert_acquires(&manager(&url, "one").await, "job").await;
     let port = server.port().to_string();
     until_event(Level::INFO, "the denied commands", |text| {
         text.contains(&port) && (text.contains("INFO") || text.contains("CONFIG"))
@@ -127,11 +107,8 @@ async fn eviction_check_works_without_config_command() {
     collector::install();
     let server = evicting_server();
     server.user("locker", "correct-horse", &["~lock:*", "&lock:*", "+@all", "-CONFIG"]);
-    assert_acquires(
-        &manager(&server.url_with("locker:correct-horse@", ""), "one").await,
-        "job",
-    )
-    .await;
+    let url = server.url_with("locker:correct-horse@", "");
+    assert_acquires(&manager(&url, "one").await, "job").await;
     until_warning("the policy", |text| mentions_eviction(text, &server)).await;
 }
 

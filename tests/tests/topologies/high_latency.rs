@@ -129,13 +129,8 @@ async fn calls_and_renewals_work_with_replies_slower_than_one_second() {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
         // The first use of a script takes a second round trip.
         let long_body = async { sleep(Duration::from_millis(100)).await };
-        fixture
-            .manager()
-            .lock("job")
-            .wait(TIMEOUT)
-            .run(long_body)
-            .await
-            .unwrap();
+        let request = fixture.manager().lock("job").wait(TIMEOUT);
+        request.run(long_body).await.unwrap();
         fixtures.push(fixture);
     }
     join_all(fixtures.iter().map(works_with_slow_replies)).await;

@@ -73,27 +73,13 @@ async fn check_shared_and_permits([one, two]: &[LockManager; 2]) {
 }
 
 #[tokio::test]
-async fn sentinel_supports_all_lock_modes() {
-    let group = SentinelGroup::start();
-    let managers = two_managers(&group.url()).await;
-    check_multi_key(&managers).await;
-    check_shared_and_permits(&managers).await;
-}
-
-#[tokio::test]
-async fn cluster_supports_all_lock_modes() {
-    let cluster = ClusterGroup::start();
-    let managers = two_managers(&cluster.url()).await;
-    check_multi_key(&managers).await;
-    check_shared_and_permits(&managers).await;
-}
-
-#[tokio::test]
-async fn sharded_endpoint_supports_all_lock_modes() {
-    let server = sharded_server();
-    let managers = two_managers(&server.url()).await;
-    check_multi_key(&managers).await;
-    check_shared_and_permits(&managers).await;
+async fn sentinel_cluster_and_sharded_endpoint_support_all_lock_modes() {
+    let (sentinels, cluster, sharded) = (SentinelGroup::start(), ClusterGroup::start(), sharded_server());
+    for url in [sentinels.url(), cluster.url(), sharded.url()] {
+        println!("on {url}");
+        let managers = two_managers(&url).await;
+        tokio::join!(check_multi_key(&managers), check_shared_and_permits(&managers));
+    }
 }
 
 #[tokio::test]

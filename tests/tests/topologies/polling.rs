@@ -10,8 +10,8 @@ use crate::support::{LONG, command_count, two_managers, until_subscribed};
 const RECHECK: Duration = Duration::from_secs(3);
 
 /// Deletes the lock without a wake-up, and asserts that its waiter still acquires it.
-async fn assert_poll_finds_free_lock(url: &str, servers: &[RedisServer], listeners: usize) {
-    let [one, two] = two_managers(url).await;
+async fn assert_poll_finds_free_lock(url: String, servers: &[RedisServer], listeners: usize) {
+    let [one, two] = two_managers(&url).await;
     // The ttl is so long that the holder sends no renewal, which could wake the waiter.
     let _holder = one.lock("job").ttl(LONG).acquire().await.unwrap();
     let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
@@ -26,24 +26,16 @@ async fn assert_poll_finds_free_lock(url: &str, servers: &[RedisServer], listene
         // The command fails on a replica, and on a node that does not own the slot.
         let _elsewhere = server.try_cli(&["DEL", "lock:job"]);
     }
-    let guard = within(RECHECK, "the next poll", waiter).await.unwrap().unwrap();
+    let guard = within(RECHECK, &url, waiter).await.unwrap().unwrap();
     within(SOON, "release", guard.release()).await.unwrap();
 }
 
 #[tokio::test]
-async fn poll_finds_silently_deleted_lock_on_sentinel() {
-    let group = SentinelGroup::start();
-    assert_poll_finds_free_lock(&group.url(), &group.servers, 1).await;
-}
-
-#[tokio::test]
-async fn poll_finds_silently_deleted_lock_on_cluster() {
-    let cluster = ClusterGroup::start();
-    assert_poll_finds_free_lock(&cluster.url(), cluster.nodes(), 1).await;
-}
-
-#[tokio::test]
-async fn poll_finds_silently_deleted_lock_on_redlock() {
-    let group = RedlockGroup::start(3);
-    assert_poll_finds_free_lock(&group.url(), &group.members, 3).await;
+async fn poll_finds_silently_deleted_lock_on_every_topology() {
+    let (sentinels, cluster, redlock) = (SentinelGroup::start(), ClusterGroup::start(), RedlockGroup::start(3));
+    tokio::join!(
+        assert_poll_finds_free_lock(sentinels.url(), &sentinels.servers, 1),
+        assert_poll_finds_free_lock(cluster.url(), cluster.nodes(), 1),
+        assert_poll_finds_free_lock(redlock.url(), &redlock.members, 3),
+    );
 }

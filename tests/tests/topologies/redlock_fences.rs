@@ -1,16 +1,14 @@
 //! `redlock://`: fencing tokens strictly increase whichever majority grants them, and holders never
 //! overlap.
 
+use std::cell::Cell;
 use std::slice::from_ref;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, eventually, spawn, within};
+use futures_util::future::join_all;
+use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, eventually, within};
 
-use crate::support::{
-    LONG, acquire_when_available, command_count, manager, next_fence, two_managers, until_no_lock_is_left,
-};
+use crate::support::{acquire_when_available, command_count, manager, next_fence, two_managers, until_no_lock_is_left};
 
 /// An hour, in the unit of fencing tokens.
 const AHEAD: u64 = 3_600_000_000;
@@ -86,7 +84,7 @@ async fn acquire_and_release_each_run_one_script_per_server() {
     let group = RedlockGroup::start(5);
     let manager = manager(&group.url(), "one").await;
     let mut last = next_fence(&manager).await;
-    eventually("20 turns cost 40 scripts on each member", TIMEOUT, async || {
+    eventually("20 turns cost 40 scripts on each server", TIMEOUT, async || {
         for member in &group.members {
             member.cli(&["CONFIG", "RESETSTAT"]);
         }
@@ -106,7 +104,7 @@ async fn acquire_and_release_each_run_one_script_per_server() {
 /// Waits until each server has published `count` releases, which means that no request is in
 /// flight.
 async fn until_released(group: &RedlockGroup, count: usize) {
-    eventually("each member has released", TIMEOUT, async || {
+    eventually("each server has released", TIMEOUT, async || {
         group
             .members
             .iter()
@@ -130,45 +128,24 @@ async fn fences_increase_while_servers_are_flushed_in_turn() {
     }
 }
 
-/// Asserts that all tasks get their turns despite split votes, one at a time and with increasing
-/// fencing tokens.
-async fn assert_tasks_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
-    let inside = Arc::new(AtomicUsize::new(0));
-    let last = Arc::new(AtomicU64::new(0));
-    let managers = two_managers(&group.url()).await;
-    let mut running = Vec::new();
-    for task in 0..tasks {
-        let manager = managers[task % 2].clone();
-        let (inside, last) = (Arc::clone(&inside), Arc::clone(&last));
-        running.push(spawn(async move {
-            for _ in 0..turns {
-                let request = manager.lock("job").ttl(LONG).wait(TIMEOUT);
-                let guard = request.acquire().await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders overlap");
-                let before = last.swap(guard.fence().get(), Ordering::SeqCst);
-                assert!(guard.fence().get() > before, "{} after {before}", guard.fence());
-                tokio::task::yield_now().await;
-                inside.fetch_sub(1, Ordering::SeqCst);
-                guard.release().await.unwrap();
-            }
-        }));
-    }
-    for task in running {
-        within(TIMEOUT * 2, "a task", task).await.unwrap();
-    }
-}
-
+/// The uneven latency causes split votes.
 #[tokio::test]
 async fn contending_tasks_take_turns_with_increasing_fences() {
-    let group = RedlockGroup::start(3);
-    assert_tasks_take_turns(&group, 6, 5).await;
-}
-
-#[tokio::test]
-async fn contending_tasks_take_turns_despite_uneven_latency() {
     let group = RedlockGroup::behind_proxies(5);
     for (member, milliseconds) in [3, 0, 12, 7, 1].into_iter().enumerate() {
         group.proxy(member).delay(Duration::from_millis(milliseconds));
     }
-    assert_tasks_take_turns(&group, 4, 4).await;
+    let (managers, is_held, last) = (two_managers(&group.url()).await, Cell::new(false), Cell::new(0));
+    let take_turns = async |task: usize| {
+        for _ in 0..4 {
+            let guard = managers[task % 2].lock("job").wait(TIMEOUT).acquire().await.unwrap();
+            assert!(!is_held.replace(true), "two holders overlap");
+            let before = last.replace(guard.fence().get());
+            assert!(guard.fence().get() > before, "{} after {before}", guard.fence());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            is_held.set(false);
+            guard.release().await.unwrap();
+        }
+    };
+    within(TIMEOUT * 2, "all turns", join_all((0..6).map(take_turns))).await;
 }

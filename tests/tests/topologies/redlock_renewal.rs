@@ -61,11 +61,8 @@ async fn lease_expires_on_time_without_majority() {
         let acquired = Instant::now();
         group.members[..2].iter_mut().for_each(fault);
         assert_eq!(assert_lost(&guard, ttl).await, LostReason::Expired);
-        assert!(
-            acquired.elapsed() >= ttl / 2,
-            "lost after only {:?}",
-            acquired.elapsed()
-        );
+        let held = acquired.elapsed();
+        assert!(held >= ttl / 2, "lost after only {held:?}");
     };
     check(RedisServer::kill).await;
     check(|server| server.pause()).await;

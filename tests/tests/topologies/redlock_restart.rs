@@ -131,7 +131,7 @@ async fn restarted_server_gets_key_back_after_longest_ttl() {
     let guard = manager.lock("job").acquire().await.unwrap();
     let restarted = Instant::now();
     group.members[1].restart();
-    eventually("the restarted member has the key", TIMEOUT, async || {
+    eventually("the restarted server has the key", TIMEOUT, async || {
         guard.lease().ensure_held().unwrap();
         group.with_key("lock:job") == [0, 1, 2]
     })

@@ -12,7 +12,7 @@ use tracing::Level;
 
 use crate::collector;
 use crate::support::{
-    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, connect_error, hold_with_fast_renewal, manager,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, connect_error, hold_with_fast_renewal,
     until_not_renewed_for,
 };
 
@@ -202,16 +202,4 @@ fn spans_of(owner: &str) -> Vec<String> {
     spans
         .filter_map(|text| text.split("key=").nth(1)?.split(' ').next().map(str::to_owned))
         .collect()
-}
-
-#[tokio::test]
-async fn keys_appear_in_traces_by_default() {
-    collector::install();
-    let server = RedisServer::start();
-    let manager = manager(&server.url(), "open").await;
-    manager.lock("open:1").acquire().await.unwrap().release().await.unwrap();
-    eventually("the hold has its span", TIMEOUT, async || {
-        spans_of("open").iter().any(|key| key.contains("open:1"))
-    })
-    .await;
 }

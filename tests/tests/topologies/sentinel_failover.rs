@@ -24,19 +24,6 @@ async fn until_replicated(group: &SentinelGroup, replica: usize) {
 
 #[tokio::test]
 async fn replicated_lease_survives_killed_master() {
-    let mut group = SentinelGroup::start();
-    let [one, two] = two_managers(&group.url()).await;
-    let guard = hold_with_fast_renewal(&one, "job").await;
-    until_replicated(&group, 1).await;
-    assert_eq!(group.fail_over(), 1);
-    until_renewed(guard.lease()).await;
-    assert_conflict_when_available(&two, "job").await;
-    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
-    assert_acquires(&two, "job").await;
-}
-
-#[tokio::test]
-async fn failover_is_followed_with_three_sentinels_and_two_replicas() {
     let mut group = SentinelGroup::start_with(SentinelSetup {
         replicas: Some(2),
         sentinels: Some(3),
@@ -50,6 +37,8 @@ async fn failover_is_followed_with_three_sentinels_and_two_replicas() {
     until_renewed(guard.lease()).await;
     assert!(group.servers[new].exists("lock:job"));
     assert_conflict_when_available(&two, "job").await;
+    within(CALL_LIMIT, "release", guard.release()).await.unwrap();
+    assert_acquires(&two, "job").await;
 }
 
 #[tokio::test]
@@ -150,11 +139,7 @@ async fn restarted_stale_master_gets_no_writes() {
         assert_eq!(lock_keys(&group.servers[1]).len(), 1);
         guard.release().await.unwrap();
     }
-    assert_eq!(
-        role(&group.servers[0]),
-        "master",
-        "the stale master was demoted too early"
-    );
+    assert_eq!(role(&group.servers[0]), "master", "demoted too early");
     assert!(group.servers[0].keys().is_empty(), "{:?}", group.servers[0].keys());
 }
 
@@ -163,10 +148,7 @@ async fn lease_survives_hung_master_which_gets_no_later_writes() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
-    eventually("the replica has the lock", TIMEOUT, async || {
-        group.servers[1].exists("lock:job")
-    })
-    .await;
+    until_replicated(&group, 1).await;
     group.servers[0].pause();
     assert_eq!(group.until_another_master_than(0), 1);
     until_renewed(guard.lease()).await;
@@ -214,10 +196,7 @@ async fn manager_leaves_demoted_master_after_readonly_error() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
-    eventually("the replica has the lock", TIMEOUT, async || {
-        group.servers[1].exists("lock:job")
-    })
-    .await;
+    until_replicated(&group, 1).await;
     // In a manual failover, the connections to the old master stay open.
     eventually("the sentinel begins a failover", TIMEOUT, async || {
         group.sentinels[0]

@@ -159,11 +159,8 @@ pub(crate) async fn connect_error(url: &str) -> LockError {
 /// Returns a manager that has opened its connections, and has left no lock on any server.
 pub(crate) async fn warm_manager(group: &RedlockGroup) -> LockManager {
     let manager = manager(&group.url(), "one").await;
-    acquire_when_available(&manager, "warm-up")
-        .await
-        .release()
-        .await
-        .unwrap();
+    let guard = acquire_when_available(&manager, "warm-up").await;
+    guard.release().await.unwrap();
     until_no_lock_is_left(&group.members).await;
     manager
 }
@@ -213,9 +210,6 @@ pub(crate) fn sharded_server() -> RedisServer {
         server.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
     });
     let refused = server.try_cli(&["MSET", "a", "1", "b", "2"]).unwrap_err();
-    assert!(
-        refused.contains("CrossSlot") || refused.contains("CROSSSLOT"),
-        "{refused}"
-    );
+    assert!(refused.to_uppercase().contains("CROSSSLOT"), "{refused}");
     server
 }

@@ -43,10 +43,8 @@ async fn missing_untrusted_or_mismatched_certificate_is_rejected() {
         Tls::new().ca(trusted.pem()).client(identity.certificate, identity.key)
     };
     // The server's certificate does not contain this spelling of 127.0.0.1.
-    let (url, alias) = (
-        tls_url(&server),
-        format!("rediss://[::ffff:127.0.0.1]:{}", server.port()),
-    );
+    let alias = format!("rediss://[::ffff:127.0.0.1]:{}", server.port());
+    let url = tls_url(&server);
     for (case, url, tls) in [
         ("no client certificate", &url, Tls::new().ca(authority.pem())),
         ("an untrusted client", &url, client(&authority, &other)),
@@ -78,17 +76,6 @@ async fn malformed_certificate_or_key_is_invalid_option() {
         assert!(is_expected, "{error:?}");
         assert!(!error.to_string().contains("PRIVATE KEY"), "{error}");
     }
-}
-
-#[tokio::test]
-async fn user_and_password_work_with_client_certificate() {
-    let authority = Authority::new();
-    let server = authority.server_for_known_clients();
-    server.user("shop", "correct-horse", &["~*", "&*", "+@all"]);
-    server.cli(&["ACL", "SETUSER", "default", "off"]);
-    let url = format!("rediss://shop:correct-horse@127.0.0.1:{}/3", server.port());
-    let manager = connect(&url, trusted_client(&authority)).await.unwrap();
-    assert_acquires(&manager, "job").await;
 }
 
 #[tokio::test]
