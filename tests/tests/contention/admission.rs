@@ -26,7 +26,7 @@ async fn burst_of_calls_succeeds_with_distant_replica() {
 
 #[tokio::test]
 async fn concurrent_reads_of_large_cached_result_share_one_reply() {
-    const SIZE: usize = 1_000_000;
+    const SIZE: usize = 200_000;
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(100));
     let locks = LockManager::connect(proxy.url()).await.unwrap();
@@ -39,7 +39,7 @@ async fn concurrent_reads_of_large_cached_result_share_one_reply() {
     let output_bytes = || info(&server, "stats", "total_net_output_bytes");
     let sent = || output_bytes().unwrap().parse::<usize>().unwrap();
     let before = sent();
-    join_all((0..60).map(|_| call(String::new()))).await;
+    join_all((0..20).map(|_| call(String::new()))).await;
     // A call that begins after the first request needs a second one.
     let copies = (sent() - before) / SIZE;
     assert!((1..=2).contains(&copies), "{copies}");

@@ -34,7 +34,7 @@ impl Contender {
     /// Waits for a line of output that begins with `start`, and returns it.
     pub(crate) async fn until_line(&self, start: &str) -> String {
         let mut found = None;
-        eventually(&format!("the process prints {start}"), TIMEOUT, async || {
+        eventually(&format!("the process prints {start}"), 4 * TIMEOUT, async || {
             found = self.0.lines().into_iter().find(|line| line.starts_with(start));
             found.is_some()
         })

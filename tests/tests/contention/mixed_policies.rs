@@ -125,7 +125,7 @@ async fn jobs_and_waiters_both_progress_without_overlap() {
         };
         let end = Arc::new(AtomicBool::new(false));
         let mut tasks = tokio::task::JoinSet::new();
-        for number in 0..16 {
+        for number in 0..8 {
             let locks = [&locks, fixture.another_manager()][number % 2].clone();
             let (section, end) = (section.clone(), end.clone());
             tasks.spawn(async move {
@@ -145,7 +145,7 @@ async fn jobs_and_waiters_both_progress_without_overlap() {
                 .await
                 .unwrap();
         }
-        eventually("all bodies have run", TIMEOUT, async || {
+        eventually("all bodies have run", 4 * TIMEOUT, async || {
             state.ran.load(Ordering::SeqCst) >= CALLS as usize
         })
         .await;

@@ -1,7 +1,7 @@
 //! How many round trips a call waits for when nobody else wants its lock.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -9,27 +9,27 @@ use lock_tests::{Fixture, Topology};
 
 use crate::support::{LONG, ms};
 
-/// This is long enough that a call's duration, divided by it, gives the number of round trips.
-const RTT: Duration = ms(100);
-
 async fn on_each_server(test: impl AsyncFn(&Fixture)) {
-    let run = async |topology| {
-        let fixture = Fixture::remote(topology, ms(1)).await;
-        fixture.proxies()[0].set_rtt(RTT);
-        test(&fixture).await;
-    };
+    let run = async |topology| test(&Fixture::remote(topology, ms(1)).await).await;
     tokio::join!(run(Topology::Redis), run(Topology::Postgres));
 }
 
-/// A busy machine or a first call can only make a call slower, so the fastest call counts.
+/// Divides the duration of a call by the round-trip time. A busy machine or a first call can only add
+/// time, so the fastest call counts, and a count that is too high is measured again with more latency.
 async fn assert_round_trips(what: &str, fixture: &Fixture, expected: u128, call: impl AsyncFn()) {
-    let mut counts = Vec::new();
-    while counts.len() < 3 || (counts.len() < 30 && !counts.contains(&expected)) {
-        let began = Instant::now();
-        call().await;
-        counts.push(began.elapsed().as_micros() / RTT.as_micros());
+    let mut fewest = u128::MAX;
+    for rtt in [100, 100, 200, 400, 400, 800, 800].map(ms) {
+        fixture.proxies()[0].set_rtt(rtt);
+        for _ in 0..3 {
+            let began = Instant::now();
+            call().await;
+            fewest = fewest.min(began.elapsed().as_micros() / rtt.as_micros());
+        }
+        if fewest <= expected {
+            break;
+        }
     }
-    assert_eq!(counts.iter().min(), Some(&expected), "{what} on {}", fixture.name());
+    assert_eq!(fewest, expected, "{what} on {}", fixture.name());
 }
 
 #[tokio::test]

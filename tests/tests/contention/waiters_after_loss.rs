@@ -78,6 +78,9 @@ async fn waiters_acquire_after_server_restarts_empty() {
     for hand_off in [true, false] {
         let mut server = RedisServer::start();
         let (guard, waiters) = holder_and_waiters(&server.url(), hand_off).await;
+        // A waiter's first lease is short, and could expire during the restart.
+        let has_full_ttl = async || guard.lease().remaining() > ms(10_000);
+        eventually("the first renewal", TIMEOUT, has_full_ttl).await;
         server.restart();
         assert_takeover(guard, waiters, true).await;
     }

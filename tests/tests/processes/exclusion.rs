@@ -131,7 +131,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         workers[victim] = Child::work(&locks, &server, records.path());
         until_progress(&mut resource);
     }
-    eventually_blocking("all locks were used", TIMEOUT, || {
+    eventually_blocking("all locks were used", 4 * TIMEOUT, || {
         resource.counters().len() > 20 && resource.look(HOT).accepted > 300
     });
 

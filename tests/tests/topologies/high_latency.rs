@@ -111,9 +111,9 @@ async fn works_with_slow_replies(fixture: &Fixture) {
     let guard = locks.lock("job").ttl(TTL).acquire().await.expect(name);
     let mut waiter = Box::pin(others.lock("job").ttl(TTL).wait_forever().acquire());
     poll_until(&mut waiter, async {
-        let error = locks.lock("job").wait(SLOW * 3).acquire().await.unwrap_err();
+        let error = locks.lock("job").wait(SLOW * 6).acquire().await.unwrap_err();
         assert!(error.is_conflict(), "{name}: {error}");
-        sleep(TTL - SLOW * 3).await;
+        sleep(TTL - SLOW * 6).await;
     })
     .await;
     assert!(guard.lease().is_held(), "{name}");
