@@ -58,7 +58,8 @@ async fn login_works_by_url_socket_or_callback_and_errors_name_cause() {
     let server = PostgresServer::start();
     let pooler = PgBouncer::to(&server);
     server.sql("CREATE ROLE guarded LOGIN PASSWORD 'a@b' IN ROLE shop");
-    let login = |login| server.url().replace("shop@", login);
+    // SCRAM is slow in a debug build.
+    let login = |login| server.url().replace("shop@", login) + "?connect_timeout=30";
     connect(&format!(
         "postgres:///shop?user=shop&host={}&port={}",
         server.folder().display(),

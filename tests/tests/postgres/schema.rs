@@ -3,7 +3,7 @@
 use lock_runtime::LockManager;
 use lock_runtime::postgres::SCHEMA;
 use lock_test_postgres::TestDatabase;
-use lock_tests::{eventually, within};
+use lock_tests::{TIMEOUT, eventually, within};
 
 use crate::support::*;
 
@@ -84,7 +84,7 @@ async fn dropped_schema_is_recreated_and_leases_are_lost() {
             "ALTER SCHEMA distributed_lock RENAME TO gone; COMMIT; DROP SCHEMA gone CASCADE",
         );
         assert!(hold(fixture.manager(), "a").await.fence() > old.fence());
-        within(SOON, "the loss", old.lease().lost()).await;
+        within(TIMEOUT, "the loss", old.lease().lost()).await;
     })
     .await;
 }
@@ -100,7 +100,7 @@ async fn sweep_deletes_expired_holders_waiters_and_results() {
              INSERT INTO expiring_value VALUES ('result', 'old', '', 'yesterday'), ('result', 'valid', '', 'infinity')");
         hold(fixture.manager(), "a").await.release().await.unwrap();
         let rows = "SET search_path = distributed_lock; SELECT name FROM holder UNION SELECT name FROM waiter UNION SELECT key FROM expiring_value";
-        eventually("the sweep", SOON, async || sql(&fixture, rows) == "valid").await;
+        eventually("the sweep", TIMEOUT, async || sql(&fixture, rows) == "valid").await;
     }).await;
 }
 

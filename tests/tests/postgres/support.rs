@@ -9,8 +9,6 @@ use lock_tests::{Fixture, TIMEOUT, eventually, spawn};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls};
 
-/// The name that `schema.rs` uses for [`TIMEOUT`].
-pub(crate) const SOON: Duration = TIMEOUT;
 /// A ttl or a wait that outlasts every test.
 pub(crate) const LONG: Duration = Duration::from_secs(600);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
