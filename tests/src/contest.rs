@@ -3,7 +3,7 @@
 //! Each process appends lines with a key, a fencing token, the time, and the time until which its
 //! lease is valid. The times are from the monotonic clock, which all processes share.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use lock_runtime::{LockGuard, LockManager};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::holds::{Hold, Violations};
 use crate::process::Owned;
 
 /// The ttl of the contenders' leases.
@@ -94,30 +95,36 @@ pub fn disturb(processes: &mut [Owned], start: impl Fn(usize) -> Owned) {
 /// # Panics
 /// If a line has the wrong shape.
 pub fn check(log: &str) -> Result<usize, String> {
-    // The start and the end of each lease, in the order of the fencing tokens.
-    let mut leases: BTreeMap<(&str, u128), (u128, u128)> = BTreeMap::new();
-    let mut released = BTreeSet::new();
+    let mut locks: BTreeMap<&str, Vec<Hold>> = BTreeMap::new();
+    // The index of each hold that is not released yet.
+    let mut open = BTreeMap::new();
     for line in log.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
-        let (key, numbers) = line.split_once(' ').unwrap();
-        let numbers: Vec<u128> = numbers
-            .split_whitespace()
-            .map(|number| number.parse().unwrap())
-            .collect();
-        let lease = leases.entry((key, numbers[0])).or_insert((numbers[1], u128::MAX));
-        if released.contains(&(key, numbers[0])) {
-            return Err(format!("a fencing token was used after its release: {line}"));
+        let words: Vec<_> = line.split_whitespace().collect();
+        let [fence, time, until] = [1, 2, 3].map(|index| words[index].parse::<u64>().unwrap());
+        let (holds, granted) = (locks.entry(words[0]).or_default(), time * 1_000);
+        let index = *open.entry((words[0], fence)).or_insert_with(|| {
+            holds.push(Hold {
+                fence,
+                requested: granted,
+                granted,
+                until: granted,
+            });
+            holds.len() - 1
+        });
+        // A hold that is released in its first line has still held the lock for an instant.
+        holds[index].until = (until * 1_000).max(holds[index].granted + 1);
+        if time == until {
+            open.remove(&(words[0], fence));
         }
-        if numbers[1] == numbers[2] {
-            released.insert((key, numbers[0]));
-        }
-        lease.1 = numbers[2];
     }
-    for (earlier, later) in leases.iter().zip(leases.iter().skip(1)) {
-        if earlier.0.0 == later.0.0 && later.1.0 < earlier.1.1 {
-            return Err(format!("{later:?} began before {earlier:?} had ended"));
+    let (count, mut violations) = (locks.values().map(Vec::len).sum(), Violations::default());
+    for (key, holds) in locks {
+        violations.check(holds, 1);
+        if !violations.is_empty() {
+            return Err(format!("{key}: {violations:?}"));
         }
     }
-    Ok(leases.len())
+    Ok(count)
 }
 
 #[cfg(test)]
@@ -125,9 +132,10 @@ mod tests {
     use super::check;
 
     #[test]
-    fn the_check_finds_an_overlap_and_a_fencing_token_that_goes_back_or_repeats() {
+    fn check_rejects_overlaps_and_decreased_or_repeated_fencing_tokens() {
         assert_eq!(check("a 1 10 50\nb 7 10 90\na 1 20 20\na 2 30 70\n"), Ok(3));
         assert!(check("a 1 10 50\na 2 30 70\n").is_err());
+        assert!(check("a 1 10 50\na 2 30 30\n").is_err());
         assert!(check("a 2 10 20\na 1 30 40\n").is_err());
         assert!(check("a 1 10 10\na 1 30 40\n").is_err());
     }

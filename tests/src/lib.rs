@@ -64,6 +64,7 @@ pub mod config;
 pub mod contest;
 pub mod etcd;
 pub mod history;
+pub mod holds;
 pub mod kubernetes;
 pub mod load;
 pub mod migration;

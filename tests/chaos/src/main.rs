@@ -12,7 +12,7 @@ mod client;
 mod clients;
 mod clock;
 mod flags;
-mod holds;
+
 mod nemesis;
 mod partial;
 mod payments;

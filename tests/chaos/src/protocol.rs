@@ -9,7 +9,7 @@ pub(crate) enum Line {
     Got {
         /// Unique in its process.
         id: u64,
-        key: usize,
+        key: u64,
         fence: u64,
         /// When the call began; by [`clock::now`](crate::clock::now), as all moments here.
         asked: u64,
@@ -90,7 +90,7 @@ pub(crate) fn parse(line: &str) -> Option<Line> {
     Some(match name {
         "got" => Line::Got {
             id: number()?,
-            key: usize::try_from(number()?).ok()?,
+            key: number()?,
             fence: number()?,
             asked: number()?,
             granted: number()?,

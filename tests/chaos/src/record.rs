@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::holds::Hold;
+use lock_tests::holds::{Hold, Violations};
+
+use crate::client::{EXPORT, PERMITS};
 use crate::protocol::Line;
 
 /// How many wrong things are kept word by word.
@@ -33,8 +35,8 @@ pub(crate) struct Record {
     losses: Vec<Loss>,
     /// When clients were paused: which one, from when, until when.
     pauses: Vec<(u32, u64, u64)>,
-    /// Holds that ended.
-    pub(crate) holds: Vec<Hold>,
+    /// The holds that have ended, by key.
+    holds: BTreeMap<u64, Vec<Hold>>,
     /// By kind, servers' and clients'.
     pub(crate) faults: BTreeMap<&'static str, u64>,
     /// The latest one, for a reader.
@@ -45,7 +47,7 @@ pub(crate) struct Record {
     pub(crate) crashed: u64,
     pub(crate) clients: u64,
     /// Holds whose end was not told yet, by client and hold.
-    open: HashMap<(u32, u64), Hold>,
+    open: HashMap<(u32, u64), (u64, Hold)>,
     /// Who was killed.
     killed: HashSet<u32>,
     /// Who said that it ends.
@@ -62,6 +64,15 @@ struct Loss {
 }
 
 impl Record {
+    /// Checks the holds of each key.
+    pub(crate) fn violations(&self) -> Violations {
+        let mut violations = Violations::default();
+        for (key, holds) in &self.holds {
+            violations.check(holds.clone(), if *key == EXPORT { PERMITS as usize } else { 1 });
+        }
+        violations
+    }
+
     /// A client begins.
     pub(crate) fn started(&mut self, client: u32) {
         self.clients += 1;
@@ -80,13 +91,12 @@ impl Record {
             }) => {
                 self.acquired += 1;
                 let hold = Hold {
-                    key,
                     fence,
-                    asked,
+                    requested: asked,
                     granted,
                     until: granted,
                 };
-                self.open.insert((client, id), hold);
+                self.open.insert((client, id), (key, hold));
             }
             Some(Line::Ended { id, at, .. }) => self.close(client, id, at),
             Some(Line::Lost { id, until, at, cause }) => {
@@ -163,9 +173,9 @@ impl Record {
     }
 
     fn close(&mut self, client: u32, id: u64, until: u64) {
-        if let Some(mut hold) = self.open.remove(&(client, id)) {
+        if let Some((key, mut hold)) = self.open.remove(&(client, id)) {
             hold.until = until.max(hold.granted);
-            self.holds.push(hold);
+            self.holds.entry(key).or_default().push(hold);
         }
     }
 
@@ -210,7 +220,7 @@ mod tests {
         record.paused(0, 50, 500);
         record.paused(1, 500, 600);
         assert_eq!(record.reactions(), [7]);
-        assert_eq!(record.holds[0].until, 100);
+        assert_eq!(record.holds[&0][0].until, 100);
     }
 
     #[test]
@@ -222,7 +232,7 @@ mod tests {
         }
         record.killed(0);
         record.gone(0, 77);
-        assert_eq!((record.holds[0].until, record.crashed), (77, 0));
+        assert_eq!((record.holds[&0][0].until, record.crashed), (77, 0));
         assert!(record.anybody_left());
         record.gone(1, 78);
         assert_eq!((record.crashed, record.anybody_left()), (1, false));

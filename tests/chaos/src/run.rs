@@ -13,7 +13,7 @@ use lock_tests::RedisServer;
 use crate::client::TTL;
 use crate::clients::Clients;
 use crate::flags::Plan;
-use crate::holds;
+
 use crate::nemesis::{self, Span};
 use crate::record::Shared;
 use crate::resource;
@@ -48,7 +48,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     let record = record.lock();
     let findings = Findings {
         counted: resource::counted(&counters)?,
-        holds: holds::judge(&record.holds),
+        holds: record.violations(),
         forgetful: {
             let forgetful = servers.forgetful().iter().map(|fault| fault.name());
             forgetful.filter(|name| record.faults.contains_key(name)).collect()

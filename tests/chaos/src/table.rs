@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use lock_tests::holds::Violations;
+
 use crate::flags::Plan;
-use crate::holds::Verdict;
 use crate::record::Record;
 use crate::resource::Counted;
 
 /// What was found when everything had come to rest.
 pub(crate) struct Findings {
     pub(crate) counted: Counted,
-    pub(crate) holds: Verdict,
+    pub(crate) holds: Violations,
     /// What happened after which servers may have forgotten locks: without it, no two holds may
     /// overlap.
     pub(crate) forgetful: Vec<&'static str>,
@@ -79,9 +80,9 @@ pub(crate) fn table(plan: &Plan, took: Duration, record: &Record, findings: &Fin
         ("stale writes that fences stopped", counted.stale_writes.to_string()),
         (
             "fences given twice (must be 0)",
-            counted.repeated.max(holds.repeated).to_string(),
+            counted.repeated.max(holds.repeated.len() as u64).to_string(),
         ),
-        ("fences that went back (must be 0)", holds.backwards.to_string()),
+        ("fences that went back (must be 0)", holds.decreased.len().to_string()),
         ("lost updates (must be 0)", counted.lost.to_string()),
         ("keys left over (must be 0)", findings.left_over.len().to_string()),
         ("clients that crashed (must be 0)", record.crashed.to_string()),
@@ -91,6 +92,9 @@ pub(crate) fn table(plan: &Plan, took: Duration, record: &Record, findings: &Fin
         .iter()
         .map(|(name, value)| format!("{name:<36}{value}\n"))
         .collect();
+    for hold in holds.decreased.iter().chain(&holds.repeated) {
+        text += &format!("  wrong fencing token: {hold:?}\n");
+    }
     for what in &record.wrong {
         text += &format!("  another error: {what}\n");
     }
@@ -106,12 +110,12 @@ pub(crate) fn is_well(record: &Record, findings: &Findings) -> bool {
     let broken = [
         counted.lost,
         counted.repeated,
-        findings.holds.repeated,
-        findings.holds.backwards,
+        findings.holds.repeated.len() as u64,
+        findings.holds.decreased.len() as u64,
         record.crashed,
         record.wrongs,
     ];
-    let overlaps_are_allowed = !findings.forgetful.is_empty() || findings.holds.overlaps == 0;
+    let overlaps_are_allowed = !findings.forgetful.is_empty() || findings.holds.overlaps.is_empty();
     broken == [0; 6]
         && overlaps_are_allowed
         && findings.left_over.is_empty()
@@ -142,11 +146,14 @@ fn overlaps_name(findings: &Findings) -> &'static str {
     }
 }
 
-fn overlaps(holds: &Verdict) -> String {
-    if holds.overlaps == 0 {
-        "0".to_owned()
-    } else {
-        format!("{}, the longest {:.0?}", holds.overlaps, holds.longest)
+fn overlaps(holds: &Violations) -> String {
+    match holds.overlaps.iter().map(|overlap| overlap.end - overlap.start).max() {
+        None => "0".to_owned(),
+        Some(longest) => format!(
+            "{}, the longest {:.0?}",
+            holds.overlaps.len(),
+            Duration::from_nanos(longest)
+        ),
     }
 }
 

@@ -60,7 +60,7 @@ impl Watched {
         let granted = clock::now();
         say(&Line::Got {
             id,
-            key: usize::try_from(call.key).unwrap_or_default(),
+            key: call.key,
             fence: lease.fence().get(),
             asked: call.asked,
             granted,

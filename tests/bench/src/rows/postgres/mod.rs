@@ -107,7 +107,7 @@ fn once(bench: &Bench, mut row: Row, limit: Duration, work: impl AsyncFn() -> Re
         return Ok(());
     }
     // Its one round can take minutes.
-    bench.progress.say(&format!("{}: {}", row.name, row.what));
+    bench.progress.say(&format!("{}: {}", row.name, row.description));
     bench.rounds(&mut row, 1, &[OURS], |_| runtime()?.block_on(within(limit, work()))?);
     bench.finish(row)
 }
