@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{kubernetes, packages, servers};
+use crate::{instructions, kubernetes, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
@@ -28,12 +28,21 @@ pub(crate) struct Flags {
     /// Measure only the rows whose name begins like this; BENCHMARKS.md lists them
     #[arg(long, value_name = "ROW")]
     only: Option<String>,
-    /// Use fewer rounds and smaller numbers: a look, not a measurement
+    /// Use fewer rounds and smaller numbers, to check that it runs
     #[arg(long)]
     quick: bool,
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
+    /// Compare the rows `calls` and `postgres-calls` with this git revision
+    #[arg(long, value_name = "REV")]
+    baseline: Option<String>,
+    /// Count instructions with valgrind instead, and compare with the recorded counts
+    #[arg(long, conflicts_with_all = ["servers", "only", "quick", "rtt", "baseline"])]
+    instructions: bool,
+    /// Accept the instruction counts
+    #[arg(long, requires = "instructions")]
+    record: bool,
 }
 
 impl Flags {
@@ -49,6 +58,9 @@ impl Flags {
 /// # Errors
 /// When there is no server, something cannot be built, or no row has that name.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
+    if flags.instructions {
+        return instructions::run(shell, flags.record);
+    }
     if flags.may_select(STORES) {
         stores(shell, flags)?;
     }
@@ -70,21 +82,12 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     forget(&folder)?;
 
     shell.run(cargo(shell, "build").arg("--release"))?;
-    let with_metrics = shell.target().join("bench-metrics");
-    // Only one row needs the second build, and `--rtt` skips that row.
-    if flags.may_select("metrics") && flags.rtt.is_none() {
-        let arguments = ["--release", "--bin", PROGRAM, "--features", "metrics"];
-        let mut build = cargo(shell, "build");
-        shell.run(build.args(arguments).env("CARGO_TARGET_DIR", &with_metrics))?;
-    }
-
-    let program = |task: &str| {
+    let measure = |task: &str, kind: Kind, server: &Option<PathBuf>| {
         let mut command = shell.command(built(shell).join("release").join(PROGRAM));
         command.arg(task).arg("--folder").arg(&folder);
-        command
-    };
-    let measure = |task: &str, kind: Kind, server: &Option<PathBuf>| {
-        let mut command = program(task);
+        if let Some(revision) = &flags.baseline {
+            command.args(["--baseline", revision]);
+        }
         if let Some(row) = &flags.only {
             command.args(["--only", row]);
         }
@@ -97,7 +100,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         if let Some(path) = server {
             command.env(kind.variable(), path);
         }
-        shell.run(command.env("BENCH_WITH_METRICS", with_metrics.join("release").join(PROGRAM)))
+        shell.run(&mut command)
     };
     for server in &redis {
         measure("own-keys", Kind::Redis, server)?;
@@ -108,13 +111,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     for server in &postgres {
         measure(POSTGRES, Kind::Postgres, server)?;
     }
-    let mut table = program("table");
-    for server in redis {
-        table
-            .arg("--server")
-            .arg(server.unwrap_or_else(|| "redis-server".into()));
-    }
-    shell.run(&mut table)
+    let tables = folder.join("table.md");
+    ensure!(tables.exists(), "no row matches `--only`; BENCHMARKS.md lists them");
+    println!("The tables are in {}, and the plots are beside them.", tables.display());
+    Ok(())
 }
 
 /// The values for the variable of this kind, one for each server. `None` stands for the system's

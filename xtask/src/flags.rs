@@ -67,18 +67,9 @@ pub(crate) enum Task {
     },
     /// Measure what a lock costs, beside the raw client and other libraries
     ///
-    /// Results (tables, JSON, drawings) are in target/bench; BENCHMARKS.md says what each row is.
-    /// Peers in Python and JavaScript are part of it where pip and npm can install them into that
-    /// folder.
+    /// The tables, JSON files and plots are written to target/bench. BENCHMARKS.md describes them.
     Bench(bench::Flags),
-    /// Count the instructions of a call and of an expansion, with valgrind, and compare with the
-    /// recorded counts
-    Instructions {
-        /// Accept the counts
-        #[arg(long)]
-        record: bool,
-    },
-    /// Run mutation tests, with cargo-mutants: --list, --re lease/, --shard 1/8, …
+    /// Run mutation tests, with cargo-mutants: --list, --re hold.rs, --shard 1/8, …
     Mutants(Forwarded),
     /// Run everything that must hold before a change is merged
     ///

@@ -1,4 +1,4 @@
-//! `cargo xtask instructions`: how many instructions a call and an expansion take, so that none
+//! `cargo xtask bench --instructions`: how many instructions a call and an expansion take, so that none
 //! becomes slower unnoticed.
 //!
 //! Counted by callgrind and not timed, in the program's own code only: neither the machine's load
@@ -119,7 +119,7 @@ fn own_instructions(profile: &str, object: &str) -> u64 {
 
 fn store(path: &Path, compiler: &str, counts: &[(String, u64)]) -> Result<()> {
     let mut text = String::from(
-        "# Instructions in the program's own code, for each call or expansion; `cargo xtask instructions --record` writes\n\
+        "# Instructions in the program's own code, for each call or expansion; `cargo xtask bench --instructions --record` writes\n\
          # this file. Recorded with:\n",
     );
     // Writing into a String cannot fail.
@@ -151,7 +151,7 @@ fn compare(recorded: &str, counts: &[(String, u64)]) -> Result<()> {
     }
     ensure!(
         grown.is_empty(),
-        "more instructions than recorded: {}; `cargo xtask instructions --record` accepts them",
+        "more instructions than recorded: {}; `cargo xtask bench --instructions --record` accepts them",
         grown.join(", ")
     );
     Ok(())

@@ -54,7 +54,6 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Payments { count } => programs::payments(&shell, count),
         Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),
         Task::Bench(flags) => bench::run(&shell, &flags),
-        Task::Instructions { record } => instructions::run(&shell, record),
         Task::Mutants(flags) => mutants::run(&shell, &flags.arguments),
         Task::Ci(flags) => ci::run(&shell, &flags),
     }

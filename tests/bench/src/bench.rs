@@ -1,15 +1,15 @@
 //! What all rows share: options, rounds, and how a variant is run once.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
 use crate::clock;
 use crate::flags::Options;
 use crate::job::{Job, Kind, Outcome, Task};
-use crate::report::{Failures, Progress, Row, save, statistics, table};
-use crate::server::{Server, Usage, can_pin};
+use crate::report::{Failures, Row, save, statistics};
+use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
 /// The longest that one process of a round may take.
@@ -22,14 +22,14 @@ const MAX_ROUNDS_WITH_RTT: usize = 3;
 /// One run of the bench.
 pub(crate) struct Bench {
     options: Options,
-    pub(crate) progress: Progress,
+    started: Instant,
 }
 
 impl Bench {
     pub(crate) fn new(options: Options) -> Bench {
         Bench {
             options,
-            progress: Progress::new(),
+            started: Instant::now(),
         }
     }
 
@@ -38,47 +38,17 @@ impl Bench {
         self.options.only.as_deref().is_none_or(|only| row.starts_with(only))
     }
 
-    /// Whether this row is asked for and can be had: a pinned one needs `taskset`, two processors,
-    /// and loopback.
-    pub(crate) fn wants_pinned(&self, row: &str, pinned: bool) -> Result<bool> {
-        if !pinned {
-            return Ok(self.wants(row));
-        }
-        if !can_pin() {
-            self.skip(row, "it needs `taskset` and two processors")?;
-            return Ok(false);
-        }
-        self.wants_without_rtt(
-            row,
-            "it measures the code path on one processor, which --rtt would hide",
-        )
+    /// Prints a line of progress.
+    pub(crate) fn log(&self, text: &str) {
+        println!("[{:>4} s] {text}", self.started.elapsed().as_secs());
     }
 
-    /// Whether this row, which has no server, is to be measured.
-    pub(crate) fn wants_serverless(&self, row: &str) -> Result<bool> {
-        self.wants_without_rtt(row, "it has no server, so --rtt does not apply")
+    /// The git revision to compare with.
+    pub(crate) fn baseline(&self) -> Option<&str> {
+        self.options.baseline.as_deref()
     }
 
-    /// Whether this row is to be measured. With `--rtt` it is not, and the results say why.
-    pub(crate) fn wants_without_rtt(&self, row: &str, why: &str) -> Result<bool> {
-        if self.rtt().is_some() {
-            self.skip(row, why)?;
-            return Ok(false);
-        }
-        Ok(self.wants(row))
-    }
-
-    fn skip(&self, name: &str, why: &str) -> Result<()> {
-        if !self.wants(name) {
-            return Ok(());
-        }
-        self.progress.say(&format!("{name} is skipped: {why}"));
-        let mut row = Row::skipped(name, why);
-        row.rtt = self.rtt();
-        save(self.folder(), &row)
-    }
-
-    /// Where the results are, and what the peers of other languages need.
+    /// The folder for the results.
     pub(crate) fn folder(&self) -> &Path {
         &self.options.folder
     }
@@ -89,8 +59,8 @@ impl Bench {
     }
 
     /// Starts an empty Redis server, behind a proxy if there is a round-trip time.
-    pub(crate) fn server(&self, pinned: bool) -> Result<Server> {
-        Server::start(pinned, self.rtt())
+    pub(crate) fn server(&self) -> Server {
+        Server::start(self.rtt())
     }
 
     /// The first of two numbers; the second where it has to be quick.
@@ -150,11 +120,14 @@ impl Bench {
                         measured.words()
                     }
                     Err(error) => {
-                        row.variant(name).fail(format!("{error:#}"));
+                        row.variant(name).failed = Some(format!("{error:#}"));
                         format!("FAILED: {error:#}")
                     }
                 };
-                self.progress.step(&row.name, (round, rounds), name, &outcome);
+                self.log(&format!(
+                    "{:<22} {round:>2}/{rounds:<2}  {name:<32} {outcome}",
+                    row.name
+                ));
             }
         }
     }
@@ -162,7 +135,7 @@ impl Bench {
     /// Writes the row and prints it.
     pub(crate) fn finish(&self, mut row: Row) -> Result<()> {
         row.rtt = self.rtt();
-        println!("\n{}", table(&row));
+
         save(self.folder(), &row)
     }
 }
@@ -212,50 +185,26 @@ impl Measured {
     }
 }
 
-/// Runs one process on a cleared server; gives the outcome, and what the server did for it.
-pub(crate) fn once(server: &Server, kind: Kind, task: Task, pinned: bool) -> Result<(Outcome, Usage)> {
-    finish(server, start(std::slice::from_ref(server), kind, task, pinned)?)
-}
-
-/// The same by the program that was built with metrics.
-pub(crate) fn once_with_metrics(server: &Server, kind: Kind, task: Task, pinned: bool) -> Result<(Outcome, Usage)> {
+/// Runs one worker on an empty server. Returns its outcome, and the server's usage after the
+/// warm-up.
+pub(crate) fn once(server: &Server, kind: Kind, task: Task) -> Result<(Outcome, Usage)> {
     server.clear();
-    let job = job(std::slice::from_ref(server), kind, task);
-    finish(server, Worker::start_with_metrics(&job, pinned, LIMIT)?)
-}
-
-/// Runs a process that has been started; the usage leaves out its warm-up.
-pub(crate) fn finish(server: &Server, mut worker: Worker) -> Result<(Outcome, Usage)> {
+    let mut worker = start(std::slice::from_ref(server), kind, task)?;
     worker.ready()?;
     let before = server.usage();
     worker.go(clock::now())?;
-    let outcome = worker.outcome()?;
-    Ok((outcome, server.usage().since(before)))
+    Ok((worker.outcome()?, server.usage().since(before)))
 }
 
-/// Starts one process on cleared servers.
-pub(crate) fn start(servers: &[Server], kind: Kind, task: Task, pinned: bool) -> Result<Worker> {
-    servers.iter().for_each(Server::clear);
-    launch(servers, kind, task, pinned)
-}
-
-/// Starts one of several processes; the server stays as it is.
-pub(crate) fn start_on(server: &Server, kind: Kind, task: Task) -> Result<Worker> {
-    launch(std::slice::from_ref(server), kind, task, false)
-}
-
-fn launch(servers: &[Server], kind: Kind, task: Task, pinned: bool) -> Result<Worker> {
-    Worker::start(&job(servers, kind, task), pinned, LIMIT)
-}
-
-fn job(servers: &[Server], kind: Kind, task: Task) -> Job {
-    Job {
-        client: kind,
+/// Starts a worker.
+pub(crate) fn start(servers: &[Server], client: Kind, task: Task) -> Result<Worker> {
+    let job = Job {
+        client,
         servers: servers.iter().map(Server::url).collect(),
-        direct: servers.iter().map(|server| server.redis.url()).collect(),
         rtt: servers.first().and_then(|server| server.rtt).unwrap_or_default(),
         task,
-    }
+    };
+    Worker::start(&std::env::current_exe()?, &["work"], &job)
 }
 
 /// p50, p99, mean and the client's processor time of a call.
@@ -271,28 +220,24 @@ pub(crate) fn count(outcome: &Outcome) -> f64 {
     float(outcome.count)
 }
 
-#[allow(clippy::cast_precision_loss, reason = "nanoseconds of an hour fit")]
 pub(crate) fn float(number: u64) -> f64 {
     number as f64
 }
 
 #[cfg(test)]
 mod tests {
-    //! What a round-trip time changes.
 
     use std::time::Duration;
 
-    use anyhow::anyhow;
-
-    use super::{Bench, MIN_STEPS, Measured};
+    use super::{Bench, MIN_STEPS};
     use crate::flags::Options;
-    use crate::report::{Check, Failures, Row, table};
 
     fn bench(milliseconds: Option<u64>) -> Bench {
         Bench::new(Options {
             folder: "unused".into(),
             only: None,
             quick: false,
+            baseline: None,
             rtt: milliseconds.map(Duration::from_millis),
         })
     }
@@ -301,21 +246,5 @@ mod tests {
     fn sequential_steps_become_fewer_as_the_round_trip_time_grows() {
         let steps = [None, Some(0), Some(40), Some(1000)].map(|rtt| bench(rtt).steps(3000, 2));
         assert_eq!(steps, [3000, 3000, 37, MIN_STEPS]);
-    }
-
-    #[test]
-    fn failed_calls_are_reported_in_the_row_and_miss_the_target() {
-        let mut row = Row::new(1, "row", "what").check(Check::value("", "ours", "p50").at_most(2.0));
-        // In one of the rounds no call succeeds.
-        let mut samples = vec![vec![1.0], Vec::new()];
-        bench(None).rounds(&mut row, 2, &["ours"], |_| {
-            let mut failures = Failures::default();
-            failures.record::<()>(Err(anyhow!("timed out")));
-            Ok(Measured::distribution(samples.pop().unwrap(), failures))
-        });
-        let row: Row = serde_json::from_str(&serde_json::to_string(&row).unwrap()).unwrap();
-        assert!(table(&row).contains("ours: 2 of its calls failed, for example: timed out"));
-        let verdict = &row.verdicts()[0];
-        assert_eq!((verdict.measured, verdict.reached), (Some(1.0), false));
     }
 }

@@ -10,14 +10,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bench::{Bench, LIMIT, float};
-use crate::source::repository;
+use crate::bench::{Bench, float};
+
 use crate::worker::Worker;
 
 pub(crate) use self::protocol::{Call, Measurement, Plan};
-
-/// The commit that this build is compared with.
-pub(crate) const BASELINE: &str = "6815864";
 
 impl Measurement {
     /// Completed calls a second.
@@ -47,23 +44,24 @@ pub(crate) fn current() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("lock-bench-calls"))
 }
 
-/// Builds the program with the library of [`BASELINE`], unless it is up to date.
-pub(crate) fn baseline(bench: &Bench) -> Result<PathBuf> {
+/// Builds the program against the library at a git revision, unless it is up to date.
+pub(crate) fn baseline(bench: &Bench, revision: &str) -> Result<PathBuf> {
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let git = |arguments: &[&str]| {
+        let mut git = Command::new("git");
+        git.current_dir(&repository).args(arguments);
+        git
+    };
+    // A branch may move between two runs, so the folder is named after the commit.
+    let commit = run(&mut git(&["rev-parse", "--verify", &format!("{revision}^{{commit}}")]))?;
     // Absolute, because git and cargo run in other directories.
-    let (folder, repository) = (std::path::absolute(bench.folder().join(BASELINE))?, repository()?);
+    let folder = std::path::absolute(bench.folder().join(&commit))?;
     let library = folder.join("library");
     if !library.join("Cargo.toml").exists() {
-        bench
-            .progress
-            .say(&format!("building {BASELINE}, which takes a few minutes"));
+        bench.log(&format!("building {revision}, which takes a few minutes"));
         fs::create_dir_all(&library)?;
         let archive = folder.join("library.tar");
-        let mut git = Command::new("git");
-        run(git
-            .current_dir(repository)
-            .args(["archive", BASELINE, "-o"])
-            .arg(&archive))
-        .with_context(|| format!("this clone needs the commit {BASELINE}; try `git fetch --unshallow`"))?;
+        run(git(&["archive", &commit, "-o"]).arg(&archive))?;
         run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&library))?;
     }
     let source = repository.join("tests/bench/src/bin/lock-bench-calls/main.rs");
@@ -99,10 +97,11 @@ tokio = {{ version = "1", features = ["rt-multi-thread", "macros", "time"] }}
     Ok(target.join("release/lock-bench-baseline"))
 }
 
-fn run(command: &mut Command) -> Result<()> {
+/// Returns what the command has printed.
+fn run(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Returns an unused namespace, so that a plan does not see what earlier ones left on the server.
@@ -114,8 +113,7 @@ pub(crate) fn new_namespace() -> String {
 /// Runs a plan in several processes at once, and combines their measurements. `ready` is called
 /// after the warm-up.
 pub(crate) fn measure(program: &Path, plan: &Plan, processes: u32, ready: impl FnOnce()) -> Result<Measurement> {
-    let plan = serde_json::to_string(plan)?;
-    let start = |_| Worker::start_program(&[program.into()], &plan, false, LIMIT);
+    let start = |_| Worker::start(program, &[], plan);
     let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
     ready();

@@ -18,7 +18,6 @@ fn nanoseconds(time: Timespec) -> u64 {
 }
 
 /// The time between two moments, in microseconds; negative where the second was first.
-#[allow(clippy::cast_precision_loss, reason = "hours fit")]
 pub(crate) fn micros(from: u64, to: u64) -> f64 {
     (to as f64 - from as f64) / 1e3
 }

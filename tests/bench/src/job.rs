@@ -12,8 +12,6 @@ pub(crate) struct Job {
     pub(crate) client: Kind,
     /// The URLs of the servers; several: a majority of them.
     pub(crate) servers: Vec<String>,
-    /// The same servers without the proxy, for what prepares or observes a measurement.
-    pub(crate) direct: Vec<String>,
     /// The round-trip time to `servers`; zero on loopback.
     pub(crate) rtt: Duration,
     pub(crate) task: Task,
@@ -65,8 +63,6 @@ pub(crate) enum Kind {
     /// rslock with a retry after 0 to 10 ms in place of 0 to 200.
     RslockTuned,
     DistributedLock,
-    /// A queue on the server, the next token set by the release, and a message to its owner.
-    Grant,
 }
 
 /// The workload.
@@ -83,15 +79,9 @@ pub(crate) enum Task {
         body_microseconds: u64,
     },
     /// Holds the lock while another process waits for it, so many times.
-    HandOff { warm: u32, times: u32, hot: bool },
+    HandOff { warm: u32, times: u32 },
     /// The other process.
     Wait,
-    /// Waits for locks that a client took which was never heard of again.
-    Expiry { keys: u32, times: u32, ttl: u64 },
-    /// Waits for the locks of a process that is killed.
-    Killed { keys: u32, ttl: u64 },
-    /// The process that is killed.
-    Dies { keys: u32, ttl: u64 },
     /// Holds so many leases for so long.
     Renewal { leases: u32, ttl: u64, seconds: u64 },
     /// Renews so many leases, each by its own EVALSHA, so many times.
@@ -111,12 +101,8 @@ pub(crate) struct Outcome {
     pub(crate) wall: u64,
     /// Nanoseconds of processor time in between.
     pub(crate) processor: u64,
-    /// Bodies of this process that overlapped.
-    pub(crate) violations: u64,
     /// Warnings that a renewal is late, or that a lease is lost.
     pub(crate) late: u64,
-    /// The calls that failed. The peers in other languages end at their first error, and do not
-    /// send this.
-    #[serde(default)]
+    /// The calls that failed.
     pub(crate) failures: Failures,
 }

@@ -1,21 +1,12 @@
 //! The Redis servers of a row, and what they say about themselves.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lock_tests::process::find_program;
+use anyhow::{Context, Result};
+
 use lock_tests::{Proxy, RedisServer};
-
-/// The processor that everything of a pinned row runs on.
-pub(crate) const PINNED_TO: &str = "1";
-
-/// Whether something can be kept on one processor of several here.
-pub(crate) fn can_pin() -> bool {
-    let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
-    several && find_program("taskset").is_some()
-}
 
 /// One server, empty.
 pub(crate) struct Server {
@@ -38,36 +29,15 @@ pub(crate) struct Usage {
 }
 
 impl Server {
-    pub(crate) fn start(pinned: bool, rtt: Option<Duration>) -> Result<Server> {
+    pub(crate) fn start(rtt: Option<Duration>) -> Server {
         let redis = RedisServer::start();
         let proxy = rtt.map(|rtt| Proxy::with_rtt(redis.port(), rtt));
-        let server = Server { redis, rtt, proxy };
-        if pinned {
-            let id = server
-                .info("server")
-                .get("process_id")
-                .cloned()
-                .context("the server's id")?;
-            let moved = Command::new("taskset")
-                .args(["-a", "-p", "-c", PINNED_TO, &id])
-                .output()?;
-            ensure!(
-                moved.status.success(),
-                "taskset: {}",
-                String::from_utf8_lossy(&moved.stderr)
-            );
-        }
-        Ok(server)
+        Server { redis, rtt, proxy }
     }
 
     /// The URL for the clients that are measured.
     pub(crate) fn url(&self) -> String {
         self.proxy.as_ref().map_or_else(|| self.redis.url(), Proxy::url)
-    }
-
-    /// The port of that URL.
-    pub(crate) fn port(&self) -> u16 {
-        self.proxy.as_ref().map_or_else(|| self.redis.port(), Proxy::port)
     }
 
     /// Empty, with all counters at zero.

@@ -1,19 +1,18 @@
 //! A process of the bench, as the driver sees it.
 
 use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
 use std::process::{ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail};
 use lock_tests::process::{Owned, command};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::job::{Aborted, Job};
-use crate::server::PINNED_TO;
-
-/// Set by `cargo xtask bench`.
-const WITH_METRICS: &str = "BENCH_WITH_METRICS";
+use crate::bench::LIMIT;
+use crate::job::Aborted;
 
 /// Killed when dropped.
 pub(crate) struct Worker {
@@ -25,40 +24,14 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Starts this program for one job; what it says must be said within the time limit.
-    pub(crate) fn start(job: &Job, pinned: bool, limit: Duration) -> Result<Worker> {
-        let program = std::env::current_exe()?.into_os_string();
-        Worker::start_program(&[program, "work".into()], &serde_json::to_string(job)?, pinned, limit)
-    }
-
-    /// The same job for this program as it was built with metrics.
-    pub(crate) fn start_with_metrics(job: &Job, pinned: bool, limit: Duration) -> Result<Worker> {
-        let program = std::env::var_os(WITH_METRICS).with_context(|| format!("{WITH_METRICS} names no program"))?;
-        Worker::start_program(&[program, "work".into()], &serde_json::to_string(job)?, pinned, limit)
-    }
-
-    /// Starts any program that keeps to the same protocol: the job as a line, `ready`, a moment, an
-    /// outcome.
-    pub(crate) fn start_program(
-        words: &[std::ffi::OsString],
-        job: &str,
-        pinned: bool,
-        limit: Duration,
-    ) -> Result<Worker> {
-        let mut words = words.iter();
-        let program = words.next().context("a program")?;
-        let mut command = if pinned {
-            let mut command = command("taskset");
-            command.args(["-c", PINNED_TO]).arg(program);
-            command
-        } else {
-            command(program)
-        };
-        command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped());
+    /// Starts `program` and sends it its input as a line of JSON. It must end within [`LIMIT`].
+    pub(crate) fn start(program: &Path, arguments: &[&str], job: &impl Serialize) -> Result<Worker> {
+        let mut command = command(program);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Owned::spawn(command);
         let mut input = process.child().stdin.take().context("a pipe")?;
         let output = process.child().stdout.take().context("a pipe")?;
-        writeln!(input, "{job}")?;
+        writeln!(input, "{}", serde_json::to_string(job)?)?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
@@ -67,7 +40,7 @@ impl Worker {
                 }
             }
         });
-        let limit = Instant::now() + limit;
+        let limit = Instant::now() + LIMIT;
         Ok(Worker {
             input,
             process,

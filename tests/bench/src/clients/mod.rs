@@ -1,7 +1,7 @@
 //! The libraries that are compared, behind one trait.
 
 mod distributed_lock;
-mod grant;
+
 mod ours;
 mod raw;
 mod rslock;
@@ -11,7 +11,7 @@ use std::future::Future;
 use anyhow::Result;
 
 pub(crate) use distributed_lock::DistributedLock;
-pub(crate) use grant::Grant;
+
 pub(crate) use ours::{ByHand, Ours, PERMITS, Together, manager};
 pub(crate) use raw::{Raw, RawMajority, connect as raw_connection};
 pub(crate) use rslock::Rslock;

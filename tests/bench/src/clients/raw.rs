@@ -27,18 +27,12 @@ pub(crate) struct Raw {
 #[derive(Clone)]
 pub(crate) struct RawMajority(Vec<Raw>);
 
-/// The redis crate leaves Nagle's algorithm on. At a distance that costs concurrent requests an
-/// extra round trip, which would flatter the library. On loopback the default stays, because the
-/// targets were set against it.
-pub(super) fn client(url: &str, rtt: Duration) -> Result<redis::Client> {
-    let settings = TcpSettings::default().set_nodelay(!rtt.is_zero());
-    Ok(redis::Client::open(
-        url.into_connection_info()?.set_tcp_settings(settings),
-    )?)
-}
-
+/// The redis crate leaves Nagle's algorithm on. With a delay, that costs concurrent requests an
+/// extra round trip, which would flatter this library.
 pub(crate) async fn connect(url: &str, rtt: Duration) -> Result<MultiplexedConnection> {
-    Ok(client(url, rtt)?.get_multiplexed_async_connection().await?)
+    let settings = TcpSettings::default().set_nodelay(!rtt.is_zero());
+    let client = redis::Client::open(url.into_connection_info()?.set_tcp_settings(settings))?;
+    Ok(client.get_multiplexed_async_connection().await?)
 }
 
 impl Raw {

@@ -40,7 +40,7 @@ fn draw(path: &Path, row: &Row, title: &str, range: std::ops::Range<f64>) -> Res
         .build_cartesian_2d(range.log_scale(), 0.0..100.0)?;
     chart
         .configure_mesh()
-        .x_desc(&row.samples)
+        .x_desc(row.samples)
         .y_desc("% not above")
         .y_max_light_lines(1)
         .draw()?;
@@ -63,7 +63,6 @@ fn draw(path: &Path, row: &Row, title: &str, range: std::ops::Range<f64>) -> Res
 }
 
 /// The share of the samples that are not above each of them, in percent.
-#[allow(clippy::cast_precision_loss, reason = "a count of values that fit in memory")]
 fn steps(samples: &[f64], low: f64) -> Vec<(f64, f64)> {
     let mut sorted: Vec<_> = samples.iter().map(|value| value.max(low)).collect();
     sorted.sort_by(f64::total_cmp);
@@ -74,7 +73,6 @@ fn steps(samples: &[f64], low: f64) -> Vec<(f64, f64)> {
 
 #[cfg(test)]
 mod tests {
-    //! A drawing has a line for each variant; no samples, no drawing.
 
     use super::distributions;
     use crate::report::Row;
@@ -84,7 +82,7 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("bench-report-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("drawing.svg");
-        let mut row = Row::new(1, "row", "what").samples("µs");
+        let mut row = Row::new("row", "what").samples("µs");
         distributions(&path, &row).unwrap();
         assert!(!path.exists());
         row.variant("raw").sample(&[1.0, 2.0, 4.0]);

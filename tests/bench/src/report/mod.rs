@@ -1,23 +1,55 @@
-//! What a benchmark found, and how it is shown: rows of variants, medians over rounds, ratios
-//! within a round.
+//! Collects the results, and writes them as Markdown tables, JSON and plots.
 
-mod check;
 mod draw;
 mod failures;
-mod machine;
-mod progress;
 mod row;
 pub(crate) mod statistics;
-mod store;
-mod summary;
 mod table;
 
-pub(crate) use check::{Check, Limit, Verdict};
-pub(crate) use draw::distributions;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
 pub(crate) use failures::Failures;
-pub(crate) use machine::machine;
-pub(crate) use progress::Progress;
 pub(crate) use row::{Row, Variant};
-pub(crate) use store::{load, save};
-pub(crate) use summary::summary;
-pub(crate) use table::table;
+
+/// Prints the row's table and appends it to `table.md`. Also writes `<name>.json`, and `<name>.svg`
+/// if there are samples.
+pub(crate) fn save(folder: &Path, row: &Row) -> Result<()> {
+    fs::create_dir_all(folder)?;
+    let mut tables = File::options()
+        .create(true)
+        .append(true)
+        .open(folder.join("table.md"))?;
+    if tables.metadata()?.len() == 0 {
+        writeln!(tables, "{}", machine())?;
+    }
+    let table = table::table(row);
+    println!("\n{table}");
+    writeln!(tables, "{table}")?;
+    fs::write(
+        folder.join(format!("{}.json", row.name)),
+        serde_json::to_string_pretty(row)?,
+    )?;
+    draw::distributions(&folder.join(format!("{}.svg", row.name)), row)
+}
+
+/// Describes the processor, the compiler and the Redis server.
+fn machine() -> String {
+    let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = processors.lines().find_map(|line| line.strip_prefix("model name"));
+    let model = model
+        .unwrap_or("unknown processor")
+        .trim_start_matches(['\t', ':', ' ']);
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let mut text = format!("- {model}, {cores} cores\n");
+    for program in ["rustc".into()].into_iter().chain(lock_tests::server::installed()) {
+        if let Ok(output) = Command::new(program).arg("--version").output() {
+            text += &format!("- {}", String::from_utf8_lossy(&output.stdout));
+        }
+    }
+    text
+}

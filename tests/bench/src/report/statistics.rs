@@ -1,7 +1,6 @@
 //! Medians, percentiles, and ratios of neighbours.
 
 /// The middle value, or the mean of the two in the middle; `None` of nothing.
-#[must_use]
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let sorted = sorted(values);
     let middle = sorted.len() / 2;
@@ -14,36 +13,25 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
 
 /// The value that this part (0 to 1) of all values does not exceed, by the nearest rank; `None` of
 /// nothing.
-#[must_use]
 pub(crate) fn percentile(values: &[f64], part: f64) -> Option<f64> {
     let sorted = sorted(values);
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        clippy::cast_precision_loss,
-        reason = "a rank among values that fit in memory"
-    )]
     let rank = (part * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.clamp(1, sorted.len().max(1)) - 1).copied()
 }
 
 /// The mean; `None` of nothing.
-#[must_use]
-#[allow(clippy::cast_precision_loss, reason = "a count of values that fit in memory")]
 pub(crate) fn mean(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 /// The median of the ratios of values of the same round, not the ratio of the medians: what changes
 /// from round to round on a shared machine changes both alike.
-#[must_use]
 pub(crate) fn ratio(values: &[f64], base: &[f64]) -> Option<f64> {
     let ratios: Vec<_> = values.iter().zip(base).map(|(value, base)| value / base).collect();
     median(&ratios)
 }
 
 /// At most so many of the values, evenly spread over their order: enough to draw.
-#[must_use]
 pub(crate) fn thinned(values: &[f64], most: usize) -> Vec<f64> {
     let sorted = sorted(values);
     if sorted.len() <= most || most < 2 {
@@ -61,7 +49,6 @@ fn sorted(values: &[f64]) -> Vec<f64> {
 
 #[cfg(test)]
 mod tests {
-    //! By hand.
 
     use super::{mean, median, percentile, ratio, thinned};
 

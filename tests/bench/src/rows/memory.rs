@@ -11,23 +11,14 @@ use crate::report::Row;
 /// Measures the rows, in processes of their own, because counting costs time.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let (leases, waiters) = bench.size((100_000, 10_000), (10_000, 1_000));
-    let lease = Row::new(
-        10,
-        "memory-lease",
-        &format!("client heap for each of {leases} held leases"),
-    );
+    let lease = Row::new("memory-lease", &format!("client heap for each of {leases} held leases"));
     let waiter = Row::new(
-        10,
         "memory-waiter",
         &format!("client heap for each of {waiters} waiting calls, one key"),
     )
     .note("With the task that waits, spawned on tokio, and its future.");
-    let burst = Row::new(
-        10,
-        "memory-burst",
-        &format!("after a burst of {leases} calls in all modes"),
-    )
-    .note("The latency is the median of single calls, against that before the burst.");
+    let burst = Row::new("memory-burst", &format!("after a burst of {leases} calls in all modes"))
+        .note("The latency is the median of single calls, against that before the burst.");
     let (bytes, latency) = (("bytes", "bytes"), ("latency", "× before"));
     let rows = [
         (lease.figures(&[bytes]), "leases", leases),
@@ -35,10 +26,8 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         (burst.figures(&[bytes, latency]), "burst", leases),
     ];
     for (row, what, count) in rows {
-        if bench.wants_without_rtt(
-            &row.name,
-            "it counts the heap of an idle client, so --rtt does not apply",
-        )? {
+        // The heap of an idle client does not depend on the round-trip time.
+        if bench.wants(&row.name) && bench.rtt().is_none() {
             measure(bench, row, what, count)?;
         }
     }
@@ -46,7 +35,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
 }
 
 fn measure(bench: &Bench, mut row: Row, what: &str, count: usize) -> Result<()> {
-    let server = bench.server(false)?;
+    let server = bench.server();
     let program = std::env::current_exe()?.with_file_name("lock-bench-memory");
     bench.rounds(&mut row, 1, &["memory://", "redis://"], |variant| {
         let url = match variant {

@@ -1,11 +1,8 @@
 //! The rows, in the order of the table.
 
-mod baseline;
-mod compile;
-mod expiry;
-mod future_size;
+mod calls;
 mod handoff;
-mod in_process;
+
 mod memory;
 mod one_key;
 pub(crate) mod postgres;
@@ -21,20 +18,18 @@ pub(crate) use uncontended::own_keys;
 
 /// Measures the rows that run once, however many servers there are.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
-    baseline::redis(bench)?;
+    calls::redis(bench)?;
     uncontended::run(bench)?;
-    uncontended::with_metrics(bench)?;
+
     one_key::run(bench)?;
-    one_key::permits(bench)?;
+
     uncontended::shared(bench)?;
     handoff::run(bench)?;
-    expiry::run(bench)?;
+
     redlock::run(bench)?;
     renewal::run(bench)?;
-    in_process::run(bench)?;
-    memory::run(bench)?;
-    compile::run(bench)?;
-    future_size::run(bench)
+
+    memory::run(bench)
 }
 
 /// The names of variants, in the order in which they run.

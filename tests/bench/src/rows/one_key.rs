@@ -12,17 +12,11 @@ use crate::report::{Failures, Row, statistics};
 use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
-const RAW: &str = "raw redis, polls each 10 ms";
-const RSLOCK: &str = "rslock, polls each 0 to 10 ms";
-const OURS: &str = "ours";
-const PERMITS: &str = "ours, `permits(4)`";
-const WITHOUT: &str = "ours, without hand-off";
-const VARIANTS: [(&str, Kind); 5] = [
-    (RAW, Kind::Raw),
-    (RSLOCK, Kind::RslockTuned),
-    ("prototype: queue and direct grant", Kind::Grant),
-    (OURS, Kind::Ours),
-    (WITHOUT, Kind::OursWithoutHandOff),
+const VARIANTS: [(&str, Kind); 4] = [
+    ("raw redis, polls every 10 ms", Kind::Raw),
+    ("rslock, polls every 0 to 10 ms", Kind::RslockTuned),
+    ("ours", Kind::Ours),
+    ("ours, without hand-off", Kind::OursWithoutHandOff),
 ];
 /// Time for all processes to hear when to begin.
 const AHEAD: Duration = Duration::from_millis(30);
@@ -40,63 +34,33 @@ struct Load {
 }
 
 pub(crate) fn run(bench: &Bench) -> Result<()> {
-    let one = |each, body_microseconds| Load {
-        processes: 1,
-        tasks: 64,
-        each,
-        body_microseconds,
-        holders: 1,
-    };
-    let four = |each, body_microseconds| Load {
-        processes: 4,
-        tasks: 16,
-        each,
-        body_microseconds,
-        holders: 1,
-    };
-
-    let what = "64 tasks of one process, one key";
-    measure(
-        bench,
-        Row::new(4, "one-key-empty", &format!("{what}, empty body")),
-        one(31, 0),
-    )?;
-    let row = Row::new(4, "one-key-1ms", &format!("{what}, 1 ms body"));
-    measure(bench, row, one(8, 1000))?;
-
-    let what = "4 processes of 16 tasks, one key";
-    measure(
-        bench,
-        Row::new(5, "processes-empty", &format!("{what}, empty body")),
-        four(31, 0),
-    )?;
-    let row = Row::new(5, "processes-1ms", &format!("{what}, 1 ms body"));
-    measure(bench, row, four(8, 1000))
+    for (name, processes, each, body_microseconds, holders) in [
+        ("one-key-empty", 1, 31, 0, 1),
+        ("one-key-1ms", 1, 8, 1_000, 1),
+        ("processes-empty", 4, 31, 0, 1),
+        ("processes-1ms", 4, 8, 1_000, 1),
+        ("permits", 4, 16, 10_000, clients::PERMITS),
+    ] {
+        let tasks = 64 / processes;
+        let what = format!("{processes} × {tasks} tasks, one key for {holders} at a time, {body_microseconds} µs body");
+        let load = Load {
+            processes,
+            tasks,
+            each,
+            body_microseconds,
+            holders,
+        };
+        let variants: &[_] = if holders == 1 {
+            &VARIANTS
+        } else {
+            &[("ours", Kind::OursWithPermits)]
+        };
+        measure(bench, Row::new(name, &what).base(variants[0].0), load, variants)?;
+    }
+    Ok(())
 }
 
-/// The same with several holders at a time.
-pub(crate) fn permits(bench: &Bench) -> Result<()> {
-    let row = Row::new(
-        5,
-        "permits",
-        "4 processes of 16 tasks, one key with 4 permits, 10 ms body",
-    )
-    .base(PERMITS);
-    let load = Load {
-        processes: 4,
-        tasks: 16,
-        each: 16,
-        body_microseconds: 10_000,
-        holders: clients::PERMITS,
-    };
-    measure_with(bench, row, load, &[(PERMITS, Kind::OursWithPermits)])
-}
-
-fn measure(bench: &Bench, row: Row, load: Load) -> Result<()> {
-    measure_with(bench, row.base(RAW), load, &VARIANTS)
-}
-
-fn measure_with(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, Kind)]) -> Result<()> {
+fn measure(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, Kind)]) -> Result<()> {
     if !bench.wants(&row.name) {
         return Ok(());
     }
@@ -114,7 +78,7 @@ fn measure_with(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, 
         ])
         .samples("ms from the call to the body")
         .note("Fair is the number of tasks times the mean length of a body.");
-    let server = bench.server(false)?;
+    let server = bench.server();
     // The holds follow one another, and each takes at least a round trip. All tasks stay, and make
     // fewer calls.
     let tasks = load.processes * load.tasks;
@@ -140,7 +104,7 @@ fn prepared(server: &Server, kind: Kind, load: Load) -> Result<Vec<Worker>> {
         each: load.each,
         body_microseconds: load.body_microseconds,
     };
-    let start = |_| bench::start_on(server, kind, task.clone());
+    let start = |_| bench::start(std::slice::from_ref(server), kind, task.clone());
     let mut workers = (0..load.processes).map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
     server.clear();
@@ -172,12 +136,8 @@ fn figures(outcomes: &[Outcome], used: Usage, load: Load) -> Result<Measured> {
     let inside: f64 = bodies.iter().map(|(entered, left)| micros(*entered, *left)).sum();
     let holds = float(bodies.len() as u64);
     let fair = f64::from(load.processes * load.tasks) * inside / holds / 1e3 / f64::from(load.holders);
-    // Between processes; those within one are counted there.
-    let within = match load.holders {
-        1 => outcomes.iter().map(|outcome| outcome.violations).sum(),
-        _ => 0,
-    };
-    let overlaps = overlaps(&bodies, load.holders as usize).max(within);
+    let mut intervals: Vec<_> = bodies.iter().map(|(entered, left)| *entered..*left).collect();
+    let overlaps = lock_tests::holds::overlaps(&mut intervals, load.holders as usize).len();
     ensure!(
         overlaps == 0,
         "{overlaps} bodies ran at the same time as too many others"
@@ -204,32 +164,12 @@ fn figures(outcomes: &[Outcome], used: Usage, load: Load) -> Result<Measured> {
     })
 }
 
-/// How many bodies, in the order of their beginnings, began while so many others had not ended.
-fn overlaps(bodies: &[(u64, u64)], holders: usize) -> u64 {
-    let mut inside: Vec<u64> = Vec::new();
-    let mut count = 0;
-    for (entered, left) in bodies {
-        inside.retain(|left| left > entered);
-        count += u64::from(inside.len() >= holders);
-        inside.push(*left);
-    }
-    count
-}
-
 #[cfg(test)]
 mod tests {
-    //! Figures of a few calls, by hand.
 
-    use super::{Load, figures, overlaps};
+    use super::{Load, figures};
     use crate::job::Outcome;
     use crate::server::Usage;
-
-    #[test]
-    fn a_body_within_another_is_an_overlap_for_each_of_those_that_it_meets() {
-        assert_eq!(overlaps(&[(0, 10), (10, 20), (20, 30)], 1), 0);
-        assert_eq!(overlaps(&[(0, 10), (2, 3), (4, 5), (10, 12)], 1), 2);
-        assert_eq!(overlaps(&[(0, 10), (2, 5), (4, 5), (10, 12)], 2), 1);
-    }
 
     #[test]
     fn use_and_fairness_follow_from_the_bodies() {

@@ -5,9 +5,10 @@ use anyhow::Result;
 use crate::bench::{self, Bench};
 use crate::job::{Kind, Task};
 use crate::report::Row;
+use crate::server::Server;
 
 const NAME: &str = "redlock";
-const RAW: &str = "raw redis, all asked, all waited for";
+const RAW: &str = "raw redis, waits for all servers";
 const OURS: &str = "ours, annotated";
 const OURS_HUNG: &str = "ours, one server hangs";
 const VARIANTS: [(&str, Kind); 6] = [
@@ -23,8 +24,8 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     if !bench.wants(NAME) {
         return Ok(());
     }
-    let servers = (0..5).map(|_| bench.server(false)).collect::<Result<Vec<_>>>()?;
-    let mut row = Row::new(7, NAME, "Redlock with 5 servers")
+    let servers = (0..5).map(|_| bench.server()).collect::<Vec<_>>();
+    let mut row = Row::new(NAME, "Redlock with 5 servers")
         .base(RAW)
         .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
         .samples("µs for a call");
@@ -35,7 +36,8 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         let hung = variant.contains("hangs");
         // A client that waits for all waits for its time-out each time.
         let cycles = if hung && kind != Kind::Ours { 2 } else { cycles };
-        let mut worker = bench::start(&servers, kind, Task::Sequential { warm, cycles }, false)?;
+        servers.iter().for_each(Server::clear);
+        let mut worker = bench::start(&servers, kind, Task::Sequential { warm, cycles })?;
         worker.ready()?;
         // Each time another one: none is always the fastest.
         let broken = &servers[round % servers.len()].redis;

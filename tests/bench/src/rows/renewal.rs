@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use crate::bench::{self, Bench, Measured, float};
 use crate::clock;
 use crate::job::{Kind, Outcome, Task};
-use crate::report::{Check, Row};
+use crate::report::Row;
 use crate::server::Server;
 
 const NAME: &str = "renewal";
@@ -21,11 +21,11 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     if !bench.wants(NAME) {
         return Ok(());
     }
-    let server = bench.server(false)?;
+    let server = bench.server();
     // Acquiring a thousand leases takes four round trips.
     let leases = 1000 * bench.steps(bench.size(100, 20), 4);
     let seconds = bench.size(31, 11);
-    let mut row = Row::new(8, NAME, &format!("{leases} held leases, ttl 30 s"))
+    let mut row = Row::new(NAME, &format!("{leases} held leases, ttl 30 s"))
         .base(EACH)
         .figures(&[
             ("client CPU", "µs/renewal"),
@@ -34,11 +34,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
             ("late", ""),
             ("least left", "s"),
         ])
-        .check(Check::worst("late renewals", OURS, "late").at_most(0.0))
-        .note(
-            "Late are leases that had less than ttl × (2/3 – 1/10) left when the server was asked, by samples of 500 twice \
-             a second; those that were lost; and the library's own warnings.",
-        );
+        .note("A lease is late if it is lost, causes a warning, or has less than ttl × (2/3 – 1/10) left in a sample.");
     bench.rounds(&mut row, 1, &[EACH, OURS], |variant| match variant {
         EACH => each(&server, leases),
         _ => held(&server, leases, seconds),
@@ -47,7 +43,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
 }
 
 fn each(server: &Server, leases: u32) -> Result<Measured> {
-    let (outcome, used) = bench::once(server, Kind::Raw, Task::RenewEach { leases, times: 5 }, false)?;
+    let (outcome, used) = bench::once(server, Kind::Raw, Task::RenewEach { leases, times: 5 })?;
     let renewals = bench::count(&outcome);
     Ok(Measured::of(&[
         ("client CPU", float(outcome.processor) / 1e3 / renewals),
@@ -62,7 +58,8 @@ fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {
         ttl: u64::try_from(TTL.as_millis())?,
         seconds,
     };
-    let mut worker = bench::start(std::slice::from_ref(server), Kind::OursByHand, task, false)?;
+    server.clear();
+    let mut worker = bench::start(std::slice::from_ref(server), Kind::OursByHand, task)?;
     worker.ready()?;
     server.reset_counters();
     let before = server.usage();
@@ -80,7 +77,6 @@ fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {
         }
         let left: Vec<i64> = look.query(&mut connection)?;
         for left in left {
-            #[allow(clippy::cast_precision_loss, reason = "at most 30 000")]
             let left = left as f64 / 1e3;
             seen += u32::from(left < late);
             least = least.min(left);

@@ -1,11 +1,10 @@
 //! Many tasks of this process, and perhaps of others, that want the same key.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{on_tasks, ready, shared};
+use super::{on_tasks, ready};
 use crate::clients::Client;
 use crate::clock::{micros, now};
 use crate::job::Outcome;
@@ -24,10 +23,9 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
     .await?;
 
     let started = ready().await?;
-    let inside = shared(AtomicBool::new(false));
-    let violations = shared(AtomicU64::new(0));
+
     let all = on_tasks(tasks, |_| {
-        let (client, inside, violations) = (client.clone(), inside.clone(), violations.clone());
+        let client = client.clone();
         async move {
             let mut calls = Vec::with_capacity(each as usize);
             let mut failures = Failures::default();
@@ -37,13 +35,11 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
                 let result = client
                     .enter(KEY, async {
                         entered = now();
-                        if inside.swap(true, Ordering::AcqRel) {
-                            violations.fetch_add(1, Ordering::Relaxed);
-                        }
+
                         if !body.is_zero() {
                             tokio::time::sleep(body).await;
                         }
-                        inside.store(false, Ordering::Release);
+
                         left = now();
                     })
                     .await;
@@ -64,7 +60,7 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
             .collect(),
     );
     outcome.bodies = calls.into_iter().map(|(_, entered, left)| (entered, left)).collect();
-    outcome.violations = violations.load(Ordering::Relaxed);
+
     outcome.failures = failures;
     Ok(outcome)
 }

@@ -17,7 +17,7 @@ use crate::job::{Aborted, Job, Outcome, Task};
 
 const KEY: u32 = 2000;
 
-pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u32, hot: bool) -> Result<Outcome> {
+pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u32) -> Result<Outcome> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("work")
         .stdin(Stdio::piped())
@@ -36,12 +36,12 @@ pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u3
     Aborted::check(output.next_line().await?.context("the other process is ready")?)?;
 
     for _ in 0..warm {
-        once(client, job, &mut input, &mut output, hot).await?;
+        once(client, job, &mut input, &mut output).await?;
     }
     let started = ready().await?;
     let mut samples = Vec::with_capacity(times as usize);
     for _ in 0..times {
-        samples.push(once(client, job, &mut input, &mut output, hot).await?);
+        samples.push(once(client, job, &mut input, &mut output).await?);
     }
     let outcome = started.over(samples);
     // The end of its input is the end of the other process.
@@ -55,36 +55,18 @@ async fn once(
     job: &Job,
     input: &mut ChildStdin,
     output: &mut Lines<BufReader<ChildStdout>>,
-    hot: bool,
 ) -> Result<f64> {
     let (mut left, mut told) = (0, Ok(()));
     client
         .enter(KEY, async {
             told = input.write_all(b"held\n").await;
-            if !job.rtt.is_zero() {
-                tokio::time::sleep(job.time_to_enqueue()).await;
-            }
-            hold(hot).await;
+            tokio::time::sleep(job.time_to_enqueue() + Duration::from_micros(fastrand::u64(3000..9000))).await;
             left = now();
         })
         .await?;
     told?;
     let entered: u64 = Aborted::check(output.next_line().await?.context("the other process")?)?.parse()?;
     Ok(micros(left, entered))
-}
-
-/// Idle: long enough that all processors sleep. Hot: not long, and the processor is kept busy, but
-/// given away to whoever is ready to run.
-async fn hold(hot: bool) {
-    if !hot {
-        tokio::time::sleep(Duration::from_micros(fastrand::u64(3000..9000))).await;
-        return;
-    }
-    let until = now() + fastrand::u64(300_000..800_000);
-    while now() < until {
-        std::thread::yield_now();
-        tokio::task::yield_now().await;
-    }
 }
 
 pub(super) async fn waiter(client: &impl Client) -> Result<Outcome> {

@@ -2,20 +2,20 @@
 //! out.
 
 mod contended;
-mod expiry;
+
 mod handoff;
 mod renewal;
 mod sequential;
 mod warnings;
 
 use std::io::{BufRead, Write};
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 
-use crate::clients::{self, ByHand, Client, DistributedLock, Grant, Ours, Raw, RawMajority, Together};
+use crate::clients::{self, ByHand, Client, DistributedLock, Ours, Raw, RawMajority, Together};
 use crate::clock;
 use crate::job::{Aborted, Job, Kind, Outcome, Task};
 
@@ -28,10 +28,7 @@ pub(crate) use sequential::repeat_until;
 /// puts it in the row.
 pub(crate) fn main() -> Result<()> {
     let job: Job = serde_json::from_str(&line()?).context("a job")?;
-    #[cfg(feature = "metrics")]
-    metrics_exporter_prometheus::PrometheusBuilder::new()
-        .set_buckets(&[0.001, 0.005, 0.02, 0.1, 0.5, 1.0, 5.0, 30.0, 300.0, 3_600.0])?
-        .install_recorder()?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     // As a task, where a program's calls are too: the future of `block_on` has a thread of its own,
     // and every answer would have to wake it.
@@ -52,7 +49,6 @@ async fn dispatch(job: Job) -> Result<Outcome> {
     match &job.task {
         Task::Renewal { .. } => return renewal::hold(&job).await,
         Task::RenewEach { leases, times } => return renewal::each(&first, job.rtt, *leases, *times).await,
-        Task::Dies { keys, ttl } => return expiry::dies(servers, *keys, *ttl).await,
         _ => {}
     }
     match job.client {
@@ -70,7 +66,6 @@ async fn dispatch(job: Job) -> Result<Outcome> {
             run(clients::Rslock::open(servers, Some(pause)), &job).await
         }
         Kind::DistributedLock => run(DistributedLock::open(servers).await?, &job).await,
-        Kind::Grant => run(Grant::open(&first, job.rtt).await?, &job).await,
     }
 }
 
@@ -86,10 +81,8 @@ async fn run<C: Client>(client: C, job: &Job) -> Result<Outcome> {
             let body = Duration::from_micros(*body_microseconds);
             contended::one_key(client, *tasks, *each, body).await
         }
-        Task::HandOff { warm, times, hot } => handoff::holder(&client, job, *warm, *times, *hot).await,
+        Task::HandOff { warm, times } => handoff::holder(&client, job, *warm, *times).await,
         Task::Wait => handoff::waiter(&client).await,
-        Task::Expiry { keys, times, ttl } => expiry::foreign(client, job, *keys, *times, *ttl).await,
-        Task::Killed { keys, ttl } => expiry::killed(client, job, *keys, *ttl).await,
         other => bail!("{other:?} needs no client of one library"),
     }
 }
@@ -160,9 +153,4 @@ where
         all.push(one??);
     }
     Ok(all)
-}
-
-/// For all tasks of a process.
-fn shared<T>(value: T) -> Arc<T> {
-    Arc::new(value)
 }

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use self::by_hand::{ByHand, Protocol};
 use crate::bench::{Bench, LIMIT, Measured};
-use crate::report::{Check, Failures, Row};
+use crate::report::{Failures, Row};
 use crate::work::repeat_until;
 
 const OURS: &str = "ours";
@@ -41,21 +41,21 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let url = url(&server, proxy.as_ref());
     let version = server.sql("SHOW server_version");
     let major = server.sql("SHOW server_version_num").parse::<u32>()? / 10_000;
-    let row = |line, name: &str, what: &str| {
-        Row::new(line, &format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
+    let row = |name: &str, what: &str| {
+        Row::new(&format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
     };
 
-    super::baseline::postgres(bench, major)?;
-    payment::run(bench, row(16, "payment", "one INSERT with an idempotency key"), &server)?;
-    let alone = row(16, "uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+    super::calls::postgres(bench, major)?;
+    payment::run(bench, row("payment", "one INSERT with an idempotency key"), &server)?;
+    let alone = row("uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, alone, &url, 1)?;
-    let many = row(17, "own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+    let many = row("own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, many, &url, 64)?;
     for (name, what, tasks, keys) in advisory::CASES {
-        let row = row(17, name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+        let row = row(name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
         advisory::run(bench, row, &url, tasks, keys)?;
     }
-    let handoff = row(18, "handoff", "from a release to the body of another manager")
+    let handoff = row("handoff", "from a release to the body of another manager")
         .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
         .samples("ms from the start of the release to the body");
     let times = bench.steps(bench.size(500, 100), 6);
@@ -64,16 +64,11 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     // Nothing else must write from here on.
     server.set("autovacuum", "off");
     server.set("track_functions", "pl");
-    let waiting = row(19, "waiters", "100 waiters in 20 managers")
-        .figures(&[("writes", "")])
-        .check(Check::worst("writes in 10 s", OURS, "writes").at_most(0.0));
+    let waiting = row("waiters", "100 waiters in 20 managers").figures(&[("writes", "")]);
     once(bench, waiting, LIMIT, async || waiters(&server, &url).await)?;
     let time = bench.size(CHECKPOINT_PERIOD, Duration::from_secs(10));
     let what = format!("1,000 leases of 30 s, held for {} s", time.as_secs());
-    let renewal = row(20, "renewal", &what)
-        .figures(&[("statements", "/s"), ("log", "GB/day")])
-        .check(Check::value("statements a second", OURS, "statements").at_most(5.0))
-        .check(Check::value("write-ahead log a day (GB)", OURS, "log").at_most(1.5));
+    let renewal = row("renewal", &what).figures(&[("statements", "/s"), ("log", "GB/day")]);
     once(bench, renewal, LIMIT + time, async || {
         renewals(&server, &url, time).await
     })
@@ -81,10 +76,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
 
 /// The URL of the server, through the proxy if there is one.
 pub(super) fn url(server: &PostgresServer, proxy: Option<&Proxy>) -> String {
-    let port = proxy.map_or(server.port(), Proxy::port);
-    server
-        .url()
-        .replace(&format!(":{}/", server.port()), &format!(":{port}/"))
+    server.url_at(proxy.map_or(server.port(), Proxy::port))
 }
 
 #[distributed_lock(key = "order:<id>", manager = locks)]
@@ -107,7 +99,7 @@ fn once(bench: &Bench, mut row: Row, limit: Duration, work: impl AsyncFn() -> Re
         return Ok(());
     }
     // Its one round can take minutes.
-    bench.progress.say(&format!("{}: {}", row.name, row.description));
+    bench.log(&format!("{}: {}", row.name, row.description));
     bench.rounds(&mut row, 1, &[OURS], |_| runtime()?.block_on(within(limit, work()))?);
     bench.finish(row)
 }

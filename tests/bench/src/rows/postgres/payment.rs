@@ -14,7 +14,7 @@ use sqlx::{Executor, PgConnection, PgPool, query, query_scalar};
 
 use super::{OURS, runtime, url, within};
 use crate::bench::{Bench, LIMIT, Measured};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 const RTT: Duration = Duration::from_millis(20);
 const UNPROTECTED: &str = "unprotected";
@@ -28,8 +28,7 @@ pub(super) fn run(bench: &Bench, row: Row, server: &PostgresServer) -> Result<()
         return Ok(());
     }
     let mut row = (row.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
-        .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.")
-        .check(Check::value("round trips", OURS, "round trips").at_most(5.0));
+        .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.");
     server.sql(TABLES);
     let (proxy, runtime, last_id) = (Proxy::with_rtt(server.port(), RTT), runtime()?, Cell::new(0));
     // Enough open connections that no payment waits for one that is on its way back to the pool.

@@ -1,0 +1,145 @@
+//! Rows `calls-*` and `postgres-calls-*`: each kind of annotated call, and with `--baseline` the
+//! same calls with another revision of the library.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use lock_test_postgres::PostgresServer;
+use lock_tests::Proxy;
+
+use crate::bench::{self, Bench, Measured, float};
+use crate::calls::{self, Call, Measurement, Plan};
+use crate::job::{Kind, Task};
+use crate::report::{Failures, Row};
+use crate::server::Server;
+
+const OURS: &str = "ours";
+const BASELINE: &str = "baseline";
+/// They run in the row `calls-retry`.
+const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
+
+/// The name, the function, the number of processes, the tasks in each, and the round-trip time in
+/// milliseconds.
+type Case = (&'static str, Call, u32, u32, u64);
+
+const CASES: [Case; 13] = [
+    ("retry", Call::OneKey, 1, 1, 20),
+    ("shared", Call::Shared, 1, 1, 20),
+    ("permits", Call::Permits, 1, 1, 20),
+    ("two-keys", Call::CommonKey, 1, 1, 20),
+    ("once", Call::Once, 1, 1, 20),
+    ("queue", Call::Direct, 1, 1, 20),
+    ("fail", Call::OwnKey, 1, 1, 20),
+    ("skip", Call::Skip, 1, 1, 20),
+    ("load-own-keys", Call::OwnKey, 1, 64, 0),
+    ("load-two-keys", Call::TwoKeys, 1, 64, 0),
+    ("load-one-key", Call::OneKey, 1, 64, 40),
+    ("load-processes", Call::OneKey, 4, 16, 40),
+    ("load-worker", Call::Job, 1, 128, 20),
+];
+
+pub(crate) fn redis(bench: &Bench) -> Result<()> {
+    for case @ (name, call, ..) in CASES {
+        let mut row = row(bench, &format!("calls-{name}"), case);
+        if !bench.wants(&row.name) {
+            continue;
+        }
+        let server = Server::start(rtt(bench, case));
+        // The server's time would include the warm-up of a job worker.
+        if call != Call::Job {
+            row = row.figures(&[("server CPU", "µs/call")]);
+        }
+        let peers = super::names(if name == "retry" { &PEERS } else { &[] });
+        compare(bench, case, row, peers, |variant| {
+            if let Ok(peer) = super::kind(&PEERS, variant) {
+                let (outcome, _) = bench::once(&server, peer, Task::Sequential { warm: 2, cycles: 25 })?;
+                let time = float(outcome.wall) / 1e6 / bench::count(&outcome);
+                return Ok(Measured::of(&[("time", time), ("calls", 1e3 / time)]));
+            }
+            server.clear();
+            let mut before = server.usage();
+            let measurement = measure(bench, variant, case, server.url(), || before = server.usage())?;
+            Ok(figures(&measurement).on_server(server.usage().since(before), float(measurement.completed)))
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
+    for case @ (name, ..) in CASES {
+        let row = row(bench, &format!("postgres-calls-{name}-{major}"), case);
+        if !bench.wants(&row.name) {
+            continue;
+        }
+        // Each revision gets its own server, because their schemas may differ.
+        let servers = [(); 2].map(|()| {
+            let mut server = PostgresServer::start();
+            server.set("fsync", "on");
+            let proxy = rtt(bench, case).map(|rtt| Proxy::with_rtt(server.port(), rtt));
+            (super::postgres::url(&server, proxy.as_ref()), proxy, server)
+        });
+        compare(bench, case, row, Vec::new(), |variant| {
+            let (url, ..) = &servers[usize::from(variant == OURS)];
+            Ok(figures(&measure(bench, variant, case, url.clone(), || ())?))
+        })?;
+    }
+    Ok(())
+}
+
+fn rtt(bench: &Bench, (.., milliseconds): Case) -> Option<Duration> {
+    bench
+        .rtt()
+        .or((milliseconds > 0).then(|| Duration::from_millis(milliseconds)))
+}
+
+fn row(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case) -> Row {
+    let rtt = rtt(bench, case).unwrap_or_default();
+    let mut row = Row::new(name, &format!("{processes} × {tasks} tasks at {rtt:?}"));
+    if let Some(revision) = bench.baseline() {
+        row = row.base(BASELINE).note(format!("The baseline is {revision}."));
+    }
+    if tasks == 1 {
+        row = row.figures(&[("time", "ms")]);
+    }
+    row.figures(&[("calls", "/s"), ("p99", "ms")])
+}
+
+fn compare(
+    bench: &Bench,
+    (.., milliseconds): Case,
+    mut row: Row,
+    mut variants: Vec<&'static str>,
+    run: impl FnMut(&'static str) -> Result<Measured>,
+) -> Result<()> {
+    variants.push(OURS);
+    variants.extend(bench.baseline().map(|_| BASELINE));
+    // On loopback, the ratios of single rounds vary by a fifth.
+    let rounds = if milliseconds > 0 { 3 } else { 7 };
+    bench.rounds(&mut row, bench.size(rounds, 2), &variants, run);
+    bench.finish(row)
+}
+
+fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl FnOnce()) -> Result<Measurement> {
+    let (_, call, processes, tasks, _) = case;
+    let program = match bench.baseline().filter(|_| variant == BASELINE) {
+        Some(revision) => calls::baseline(bench, revision)?,
+        None => calls::current()?,
+    };
+    let plan = Plan {
+        url,
+        namespace: calls::new_namespace(),
+        call,
+        tasks,
+        // A job takes several round trips.
+        time: bench.window() * if call == Call::Job { 3 } else { 1 },
+    };
+    calls::measure(&program, &plan, processes, ready)
+}
+
+fn figures(measurement: &Measurement) -> Measured {
+    let calls = measurement.throughput();
+    Measured {
+        failures: Failures::new(measurement.failed, measurement.error.clone()),
+        ..Measured::of(&[("calls", calls), ("time", 1e3 / calls), ("p99", measurement.p99_ms())])
+    }
+}
