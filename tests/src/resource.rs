@@ -1,132 +1,151 @@
-//! A resource that checks fencing tokens: a counter that is read, and written some time later, by
-//! whoever believes to hold the lock.
+//! Counters that check fencing tokens, on a Redis server of their own.
 //!
-//! It lives in a Redis server of its own. Both steps carry the fencing token and are refused when a
-//! newer one was seen; the reading step too, or a write of the old holder could come between the
-//! new holder's two steps.
+//! A holder reads a counter, and writes it some time later. Both steps are rejected if the counter
+//! has seen a higher fencing token. Without the check on reads, the old holder's write could land
+//! between the new holder's two steps.
 
-/// Refuses the step of an old holder. Fencing tokens are compared as text of equal length: Lua's
-/// numbers have 53 bits.
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Fencing tokens are compared as strings of equal length, because Lua's numbers have 53 bits.
 const CHECK: &str = "
-    if ARGV[1] < (redis.call('HGET', KEYS[1], 'fence') or '') then
-        redis.call('HINCRBY', KEYS[1], 'stopped', 1)
+    local function get(field) return redis.call('HGET', KEYS[1], field) end
+    local function count(field) return redis.call('HINCRBY', KEYS[1], field, 1) end
+    if ARGV[1] < (get('fence') or '') then
+        count(ARGV[3])
         return false
     end";
+const READ: &str = "
+    if ARGV[1] == get('fence') and ARGV[2] ~= get('holder') then count('repeated') end
+    redis.call('HSET', KEYS[1], 'fence', ARGV[1], 'holder', ARGV[2], 'stage', 'read')
+    return tonumber(get('value') or '0')";
+const WRITE: &str = "
+    if ARGV[2] - 1 ~= tonumber(get('value') or '0') then count('overwritten') end
+    redis.call('HSET', KEYS[1], 'value', ARGV[2], 'stage', 'written')
+    return count('accepted')";
 
-/// A connection to the resource.
-pub struct Resource {
-    connection: redis::Connection,
-}
+/// A blocking connection to the counters. Its methods panic if the server does not reply.
+pub struct Resource(redis::Connection);
 
-/// The resource refused a step, because it has seen a newer fencing token.
+/// The counter has seen a higher fencing token.
 #[derive(Debug)]
 pub struct Stopped;
 
-/// What the resource knows of one counter.
+/// The state of one counter.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Counter {
-    /// What was written last.
+    /// The value that was written last.
     pub value: u64,
-    /// How many writes were accepted. More than `value`: an update was lost.
+    /// The number of accepted writes. If it exceeds `value`, an update was lost.
     pub accepted: u64,
-    /// How many steps were refused because of their fencing token.
+    /// The number of accepted writes that were based on an outdated value.
+    pub overwritten: u64,
+    /// The number of rejected reads and writes.
     pub stopped: u64,
-    /// How many holders came with a fencing token that another had before.
+    /// The number of rejected writes.
+    pub stale_writes: u64,
+    /// The number of holders that had the previous holder's fencing token.
     pub repeated: u64,
-    /// The newest fencing token.
-    pub fence: String,
-    /// The process that read last.
+    /// The id of the process that read last.
     pub process: String,
-    /// `read`: it has not written yet.
+    /// `read` or `written`.
     pub stage: String,
+}
+
+/// The command that returns the counter's value, or nil if `fence` is stale. `hold` identifies the
+/// hold within this process.
+#[must_use]
+pub fn read(counter: &str, fence: u64, hold: u64) -> redis::Cmd {
+    step(
+        READ,
+        counter,
+        fence,
+        [&format!("{}:{hold}", std::process::id()), "stale_reads"],
+    )
+}
+
+/// The command that writes `value`, which is the value read plus one. It returns nil if `fence` is
+/// stale.
+#[must_use]
+pub fn write(counter: &str, fence: u64, value: u64) -> redis::Cmd {
+    step(WRITE, counter, fence, [&value.to_string(), "stale_writes"])
+}
+
+fn step(script: &str, counter: &str, fence: u64, arguments: [&str; 2]) -> redis::Cmd {
+    let mut eval = redis::cmd("EVAL");
+    eval.arg(format!("{CHECK}{script}")).arg(1).arg(counter);
+    eval.arg(format!("{fence:020}")).arg(&arguments);
+    eval
 }
 
 impl Resource {
     /// Connects to the server that keeps the counters.
-    ///
-    /// # Panics
-    /// When it is not there.
     #[must_use]
     pub fn connect(url: &str) -> Resource {
-        let connection = redis::Client::open(url).unwrap().get_connection().unwrap();
-        Resource { connection }
+        Resource(redis::Client::open(url).unwrap().get_connection().unwrap())
     }
 
-    /// The value of `counter`; once for each hold.
-    ///
-    /// # Errors
-    /// A newer holder was here.
-    ///
-    /// # Panics
-    /// When the server does not answer.
+    /// Reads the counter. Each call counts as a new hold.
     pub fn read(&mut self, counter: &str, fence: u64) -> Result<u64, Stopped> {
-        let step = "
-            if ARGV[1] == redis.call('HGET', KEYS[1], 'fence') then
-                redis.call('HINCRBY', KEYS[1], 'repeated', 1)
-            end
-            redis.call('HSET', KEYS[1], 'fence', ARGV[1], 'process', ARGV[2], 'stage', 'read')
-            return tonumber(redis.call('HGET', KEYS[1], 'value') or '0')";
-        self.step(step, counter, fence, std::process::id().into())
+        static HOLDS: AtomicU64 = AtomicU64::new(0);
+        self.run(&read(counter, fence, HOLDS.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Sets the value of `counter`.
-    ///
-    /// # Errors
-    /// A newer holder was here.
-    ///
-    /// # Panics
-    /// When the server does not answer.
+    /// Writes the counter.
     pub fn write(&mut self, counter: &str, fence: u64, value: u64) -> Result<(), Stopped> {
-        let step = "
-            redis.call('HSET', KEYS[1], 'value', ARGV[2], 'stage', 'written')
-            return redis.call('HINCRBY', KEYS[1], 'accepted', 1)";
-        self.step(step, counter, fence, value).map(|_| ())
+        self.run(&write(counter, fence, value)).map(drop)
     }
 
-    /// Checks the fencing token and does `step`, in one go.
-    fn step(&mut self, step: &str, counter: &str, fence: u64, value: u64) -> Result<u64, Stopped> {
-        let mut eval = redis::cmd("EVAL");
-        eval.arg(format!("{CHECK}{step}"))
-            .arg(1)
-            .arg(counter)
-            .arg(format!("{fence:020}"))
-            .arg(value);
-        let reply: Option<u64> = eval.query(&mut self.connection).unwrap();
-        reply.ok_or(Stopped)
+    fn run(&mut self, command: &redis::Cmd) -> Result<u64, Stopped> {
+        command.query::<Option<u64>>(&mut self.0).unwrap().ok_or(Stopped)
     }
 
-    /// The names of all counters.
-    ///
-    /// # Panics
-    /// When the server does not answer.
+    /// Returns the names of all counters.
     pub fn counters(&mut self) -> Vec<String> {
-        redis::cmd("KEYS").arg("*").query(&mut self.connection).unwrap()
+        redis::cmd("KEYS").arg("*").query(&mut self.0).unwrap()
     }
 
-    /// What the resource knows of `counter`.
-    ///
-    /// # Panics
-    /// When the server does not answer.
+    /// Returns the counter's state.
     pub fn look(&mut self, counter: &str) -> Counter {
-        let names = ["value", "accepted", "stopped", "repeated", "fence", "process", "stage"];
-        let fields: Vec<Option<String>> = redis::cmd("HMGET")
-            .arg(counter)
-            .arg(&names)
-            .query(&mut self.connection)
-            .unwrap();
-        let mut fields = fields.into_iter().map(Option::unwrap_or_default);
-        let mut text = || fields.next().unwrap_or_default();
-        let mut number = || text().parse().unwrap_or(0);
-        let (value, accepted, stopped, repeated) = (number(), number(), number(), number());
-        let (fence, process, stage) = (text(), text(), text());
+        let fields: HashMap<String, String> = redis::cmd("HGETALL").arg(counter).query(&mut self.0).unwrap();
+        let text = |name| fields.get(name).map_or("", String::as_str);
+        let number = |name| text(name).parse().unwrap_or(0);
         Counter {
-            value,
-            accepted,
-            stopped,
-            repeated,
-            fence,
-            process,
-            stage,
+            value: number("value"),
+            accepted: number("accepted"),
+            overwritten: number("overwritten"),
+            stopped: number("stale_reads") + number("stale_writes"),
+            stale_writes: number("stale_writes"),
+            repeated: number("repeated"),
+            process: text("holder").split(':').take(1).collect(),
+            stage: text("stage").to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counter_rejects_stale_tokens_and_counts_lost_updates() {
+        let server = crate::RedisServer::start();
+        let mut resource = Resource::connect(&server.url());
+        // With the same token for both holders, nothing protects the counter.
+        for (key, new, expected) in [("fenced", 10, [1, 0, 0, 2, 1]), ("unfenced", 5, [2, 1, 2, 0, 0])] {
+            assert_eq!([5, new].map(|fence| resource.read(key, fence).unwrap()), [0, 0]);
+            assert_eq!(resource.write(key, 5, 1).is_ok(), new == 5);
+            assert_eq!(resource.read(key, 5).is_ok(), new == 5);
+            resource.write(key, new, 1).unwrap();
+            let seen = resource.look(key);
+            let counts = [
+                seen.accepted,
+                seen.overwritten,
+                seen.repeated,
+                seen.stopped,
+                seen.stale_writes,
+            ];
+            assert_eq!((seen.value, counts), (1, expected), "{key}");
         }
     }
 }

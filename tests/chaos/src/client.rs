@@ -15,12 +15,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use fastrand::Rng;
 use lock_runtime::{LockError, LockManager};
+use redis::aio::MultiplexedConnection;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 
 use crate::flags::Work;
 use crate::protocol::Line;
-use crate::resource::Resource;
 
 /// How long leases live without renewal: short, so that faults matter.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
@@ -39,7 +39,8 @@ pub(crate) const PERMITS: u32 = 4;
 /// What all tasks of the process share.
 struct Context {
     manager: LockManager,
-    resource: Resource,
+    /// The connection to the counters.
+    resource: MultiplexedConnection,
     without_fences: bool,
     /// Where leases are watched: not where a body may block a thread.
     watchers: Handle,
@@ -64,11 +65,11 @@ pub(crate) fn name(key: u64) -> String {
 
 /// Says something to the parent.
 fn say(line: &Line) {
-    // In one piece, so that it cannot be torn by a kill. Without a parent there is nothing left to
-    // do.
+    let json = serde_json::to_string(line).unwrap_or_default();
+    // A single write, so that a kill cannot tear the line. It fails if the parent is gone.
     if std::io::stdout()
         .lock()
-        .write_all(format!("{line}\n").as_bytes())
+        .write_all(format!("{json}\n").as_bytes())
         .is_err()
     {
         process::exit(1);
@@ -91,9 +92,15 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
         return Ok(());
     };
     manager.install().context("in a new process")?;
+    // Without timeouts, because this process may be paused during a request.
+    let config = redis::AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    let client = redis::Client::open(&*work.resource)?;
+    let resource = client.get_multiplexed_async_connection_with_config(&config).await?;
     let context = Arc::new(Context {
         manager,
-        resource: Resource::connect(&work.resource).await?,
+        resource,
         without_fences: work.without_fences,
         watchers,
         next: AtomicU64::new(0),
@@ -119,9 +126,7 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
     }
     while let Some(task) = tasks.join_next().await {
         if let Err(error) = task {
-            say(&Line::Wrong {
-                what: error.to_string(),
-            });
+            say(&Line::Wrong(error.to_string()));
         }
     }
     context.manager.shutdown(Duration::from_secs(1)).await;
@@ -134,16 +139,12 @@ async fn connect(url: &str) -> Option<LockManager> {
     loop {
         match LockManager::builder().url(url).default_ttl(TTL).connect().await {
             Ok(manager) => return Some(manager),
-            Err(error @ LockError::Unavailable { .. }) => {
-                say(&Line::Unavailable {
-                    reason: error.to_string(),
-                });
+            Err(LockError::Unavailable { .. }) => {
+                say(&Line::Unavailable);
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
             Err(error) => {
-                say(&Line::Wrong {
-                    what: error.to_string(),
-                });
+                say(&Line::Wrong(error.to_string()));
                 return None;
             }
         }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use fastrand::Rng;
+use lock_tests::platform;
 use lock_tests::process::{self, Owned};
 
-use crate::clock;
 use crate::flags::Plan;
-use crate::protocol;
+
 use crate::record::Shared;
 
 /// The longest that a client may take to finish what it is doing: its calls wait 2 s at most,
@@ -81,10 +81,10 @@ impl Clients {
         thread::spawn(move || {
             for line in BufReader::new(output).lines() {
                 let Ok(line) = line else { break };
-                let parsed = protocol::parse(&line);
+                let parsed = serde_json::from_str(&line).ok();
                 record.lock().heard(number, parsed, &line);
             }
-            record.lock().gone(number, clock::now());
+            record.lock().gone(number, platform::now());
         });
         self.running.push(Client { number, process, input });
         Ok(())
@@ -108,11 +108,11 @@ impl Clients {
     /// Pauses one of them for the given time.
     pub(crate) fn pause_one(&self, length: Duration, random: &mut Rng) {
         if let Some(sleeper) = random.choice(&self.running) {
-            let from = clock::now();
+            let from = platform::now();
             sleeper.process.pause();
             thread::sleep(length);
             sleeper.process.resume();
-            self.record.lock().paused(sleeper.number, from, clock::now());
+            self.record.lock().paused(sleeper.number, from, platform::now());
         }
     }
 

@@ -10,7 +10,7 @@
 
 mod client;
 mod clients;
-mod clock;
+
 mod flags;
 
 mod nemesis;
@@ -19,7 +19,7 @@ mod payments;
 mod postgres;
 mod protocol;
 mod record;
-mod resource;
+
 mod run;
 mod servers;
 mod soak;

@@ -98,7 +98,7 @@ impl Record {
                 };
                 self.open.insert((client, id), (key, hold));
             }
-            Some(Line::Ended { id, at, .. }) => self.close(client, id, at),
+            Some(Line::Ended { id, at }) => self.close(client, id, at),
             Some(Line::Lost { id, until, at, cause }) => {
                 self.close(client, id, until);
                 self.losses.push(Loss {
@@ -110,10 +110,10 @@ impl Record {
             }
             Some(Line::LostOutside { cause }) => *self.lost.entry(cause).or_default() += 1,
             Some(Line::Conflict) => self.conflicts += 1,
-            Some(Line::Unknown { .. }) => self.unknowns += 1,
-            Some(Line::Unavailable { .. }) => self.unavailable += 1,
+            Some(Line::Unknown) => self.unknowns += 1,
+            Some(Line::Unavailable) => self.unavailable += 1,
             Some(Line::Unreleased) => self.unreleased += 1,
-            Some(Line::Wrong { what }) => self.wrong(what),
+            Some(Line::Wrong(what)) => self.wrong(what),
             Some(Line::Bye) => {
                 self.ended.insert(client);
             }
@@ -202,8 +202,7 @@ mod tests {
     }
 
     fn heard(record: &mut Record, client: u32, line: Line) {
-        let text = line.to_string();
-        record.heard(client, Some(line), &text);
+        record.heard(client, Some(line), "");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use fastrand::Rng;
 use lock_tests::RedisServer;
+use lock_tests::resource::Resource;
 
 use crate::client::TTL;
 use crate::clients::Clients;
@@ -16,7 +17,7 @@ use crate::flags::Plan;
 
 use crate::nemesis::{self, Span};
 use crate::record::Shared;
-use crate::resource;
+
 use crate::servers::{self, Servers};
 use crate::table::{self, Findings};
 
@@ -46,8 +47,9 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     let left_over = left_over(&*servers)?;
 
     let record = record.lock();
+    let mut resource = Resource::connect(&counters.url());
     let findings = Findings {
-        counted: resource::counted(&counters)?,
+        counters: resource.counters().iter().map(|name| resource.look(name)).collect(),
         holds: record.violations(),
         forgetful: {
             let forgetful = servers.forgetful().iter().map(|fault| fault.name());
@@ -55,8 +57,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
         },
         left_over,
     };
-    println!("\n{}", table::table(plan, took, &record, &findings));
-    Ok(table::is_well(&record, &findings))
+    Ok(table::report(plan, took, &record, &findings))
 }
 
 /// Two hands break servers and clients, while this one says how it goes.

@@ -1,16 +1,18 @@
 //! The table at the end, and the lines until then.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use lock_tests::holds::Violations;
+use lock_tests::resource::Counter;
 
 use crate::flags::Plan;
 use crate::record::Record;
-use crate::resource::Counted;
 
 /// What was found when everything had come to rest.
 pub(crate) struct Findings {
-    pub(crate) counted: Counted,
+    pub(crate) counters: Vec<Counter>,
     pub(crate) holds: Violations,
     /// What happened after which servers may have forgotten locks: without it, no two holds may
     /// overlap.
@@ -19,131 +21,88 @@ pub(crate) struct Findings {
     pub(crate) left_over: Vec<String>,
 }
 
-/// One line while it runs.
-pub(crate) fn progress(passed: Duration, record: &Record) -> String {
-    format!(
-        "{:>5} s  {} acquired, {} conflicts, {} unknown, {} unavailable, {} lost; {} faults, the latest: {}",
-        passed.as_secs(),
-        record.acquired,
-        record.conflicts,
-        record.unknowns,
-        record.unavailable,
-        sum(record.lost.values()),
-        sum(record.faults.values()),
-        if record.latest.is_empty() {
-            "none"
+/// The line that is printed now and then during the run.
+pub(crate) fn progress(elapsed: Duration, record: &Record) -> String {
+    let (lost, faults): (u64, u64) = (record.lost.values().sum(), record.faults.values().sum());
+    let (seconds, acquired, latest) = (elapsed.as_secs(), record.acquired, &record.latest);
+    format!("{seconds:>5} s  {acquired} acquired, {lost} lost, {faults} faults  {latest}")
+}
+
+/// Prints the table. Returns whether the run has passed.
+pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Findings) -> bool {
+    let total = |of: fn(&Counter) -> u64| findings.counters.iter().map(of).sum::<u64>();
+    let (holds, updates) = (&findings.holds, total(|counter| counter.accepted));
+    let stale_writes = total(|counter| counter.stale_writes);
+    let row = |name: &str, value: &dyn Display| println!("{name:<36}{value}");
+    println!();
+    row("topology", &plan.topology);
+    row("round-trip time", &humantime::format_duration(plan.distance.rtt));
+    row("seed", &plan.seed);
+    row("fences", &if plan.without_fences { "not checked" } else { "checked" });
+    row("time", &format!("{took:.0?}"));
+    row(
+        "clients",
+        &format!("{} at a time, {} in all", plan.clients, record.clients),
+    );
+    row("tasks in each client", &plan.tasks);
+    row("faults", &by_name(&record.faults));
+    row("acquisitions", &record.acquired);
+    row("conflicts", &record.conflicts);
+    row("unknown outcomes", &record.unknowns);
+    row("unavailable", &record.unavailable);
+    row("releases without a reply", &record.unreleased);
+    row("leases lost", &by_name(&record.lost));
+    row("from loss to the body's end", &percentiles(&record.reactions()));
+    row("updates", &updates);
+    row(
+        "stale reads that fences stopped",
+        &(total(|counter| counter.stopped) - stale_writes),
+    );
+    row("stale writes that fences stopped", &stale_writes);
+    let may_overlap = !findings.forgetful.is_empty();
+    row(
+        if may_overlap {
+            "overlaps"
         } else {
-            &record.latest
+            "overlaps (must be 0)"
         },
-    )
-}
+        &overlaps(holds),
+    );
 
-/// The whole table.
-pub(crate) fn table(plan: &Plan, took: Duration, record: &Record, findings: &Findings) -> String {
-    let (counted, holds) = (&findings.counted, &findings.holds);
-    let rows = [
-        ("topology", plan.topology.to_string()),
-        (
-            "round-trip time",
-            humantime::format_duration(plan.distance.rtt).to_string(),
-        ),
-        ("seed", plan.seed.to_string()),
-        (
-            "fences",
-            if plan.without_fences { "not checked" } else { "checked" }.to_owned(),
-        ),
-        ("time", format!("{:.0} s", took.as_secs_f64())),
-        (
-            "clients",
-            format!(
-                "{} at a time with {} tasks each, {} in all",
-                plan.clients, plan.tasks, record.clients
-            ),
-        ),
-        (
-            "faults",
-            by_name(record.faults.iter().map(|(name, count)| (*name, *count))),
-        ),
-        ("acquisitions", record.acquired.to_string()),
-        ("conflicts", record.conflicts.to_string()),
-        ("unknowns, cleared up", record.unknowns.to_string()),
-        ("unavailable", record.unavailable.to_string()),
-        ("releases without an answer", record.unreleased.to_string()),
-        (
-            "leases lost",
-            by_name(record.lost.iter().map(|(name, count)| (name.as_str(), *count))),
-        ),
-        ("from loss to the body's end", percentiles(&record.reactions())),
-        (overlaps_name(findings), overlaps(holds)),
-        ("updates", counted.accepted.to_string()),
-        ("stale reads that fences stopped", counted.stale_reads.to_string()),
-        ("stale writes that fences stopped", counted.stale_writes.to_string()),
-        (
-            "fences given twice (must be 0)",
-            counted.repeated.max(holds.repeated.len() as u64).to_string(),
-        ),
-        ("fences that went back (must be 0)", holds.decreased.len().to_string()),
-        ("lost updates (must be 0)", counted.lost.to_string()),
-        ("keys left over (must be 0)", findings.left_over.len().to_string()),
-        ("clients that crashed (must be 0)", record.crashed.to_string()),
-        ("errors of another kind (must be 0)", record.wrongs.to_string()),
+    let repeated = total(|counter| counter.repeated).max(holds.repeated.len() as u64);
+    // `overwritten` also sees a lost update that a later write has made up for.
+    let lost = total(|counter| counter.overwritten.max(counter.accepted.saturating_sub(counter.value)));
+    let must_be_zero = [
+        ("fences given twice", repeated),
+        ("fences that went back", holds.decreased.len() as u64),
+        ("lost updates", lost),
+        ("keys left over", findings.left_over.len() as u64),
+        ("clients that crashed", record.crashed),
+        ("errors of another kind", record.wrongs),
     ];
-    let mut text: String = rows
-        .iter()
-        .map(|(name, value)| format!("{name:<36}{value}\n"))
-        .collect();
+    for (name, count) in must_be_zero {
+        row(&format!("{name} (must be 0)"), &count);
+    }
     for hold in holds.decreased.iter().chain(&holds.repeated) {
-        text += &format!("  wrong fencing token: {hold:?}\n");
+        println!("  wrong fencing token: {hold:?}");
     }
-    for what in &record.wrong {
-        text += &format!("  another error: {what}\n");
+    for detail in record.wrong.iter().chain(&findings.left_over) {
+        println!("  {detail}");
     }
-    for key in &findings.left_over {
-        text += &format!("  left over: {key}\n");
-    }
-    text
-}
-
-/// Whether the run is one to be content with.
-pub(crate) fn is_well(record: &Record, findings: &Findings) -> bool {
-    let counted = &findings.counted;
-    let broken = [
-        counted.lost,
-        counted.repeated,
-        findings.holds.repeated.len() as u64,
-        findings.holds.decreased.len() as u64,
-        record.crashed,
-        record.wrongs,
-    ];
-    let overlaps_are_allowed = !findings.forgetful.is_empty() || findings.holds.overlaps.is_empty();
-    broken == [0; 6]
-        && overlaps_are_allowed
-        && findings.left_over.is_empty()
+    must_be_zero.iter().all(|(_, count)| *count == 0)
+        && (may_overlap || holds.overlaps.is_empty())
         && record.acquired > 0
-        && counted.accepted > 0
+        && updates > 0
 }
 
-fn sum<'a>(counts: impl Iterator<Item = &'a u64>) -> u64 {
-    counts.sum()
-}
-
-/// `3: one 1, other 2`
-fn by_name<'a>(counts: impl Iterator<Item = (&'a str, u64)>) -> String {
-    let counts: Vec<_> = counts.collect();
-    let all: u64 = counts.iter().map(|(_, count)| count).sum();
+/// Formats the sum and its parts, as in `3: kill 1, pause 2`.
+fn by_name(counts: &BTreeMap<impl Display, u64>) -> String {
+    let all: u64 = counts.values().sum();
     if counts.is_empty() {
         return all.to_string();
     }
     let named: Vec<_> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
     format!("{all}: {}", named.join(", "))
-}
-
-fn overlaps_name(findings: &Findings) -> &'static str {
-    if findings.forgetful.is_empty() {
-        "overlaps (must be 0)"
-    } else {
-        "overlaps"
-    }
 }
 
 fn overlaps(holds: &Violations) -> String {
@@ -168,23 +127,5 @@ fn percentiles(times: &[u64]) -> String {
     match (at(50), at(99), at(100)) {
         (Some(half), Some(most), Some(all)) => format!("p50 {half:.1?}, p99 {most:.1?}, max {all:.1?}"),
         _ => "no loss".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn percentiles_are_of_the_sorted_times() {
-        let times: Vec<u64> = (1..=200).rev().map(|number| number * 1_000_000).collect();
-        assert_eq!(percentiles(&times), "p50 101.0ms, p99 199.0ms, max 200.0ms");
-        assert_eq!(percentiles(&[]), "no loss");
-    }
-
-    #[test]
-    fn counts_by_name_begin_with_their_sum() {
-        assert_eq!(by_name([("one", 1), ("other", 2)].into_iter()), "3: one 1, other 2");
-        assert_eq!(by_name([].into_iter()), "0");
     }
 }

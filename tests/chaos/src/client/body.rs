@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::Result;
 use fastrand::Rng;
 use lock_runtime::Lease;
+use lock_tests::resource;
 
 use super::calls::Call;
-use super::watched::{End, Watched};
+use super::watched::Watched;
 use super::{Context, HOT, name, say};
 use crate::protocol::Line;
 
@@ -74,44 +75,37 @@ pub(super) async fn hold(context: &Context, call: &Call, lease: Lease) {
     call.started.store(true, Ordering::SeqCst);
     let id = context.next.fetch_add(1, Ordering::Relaxed);
     let fence = if context.without_fences { 0 } else { lease.fence().get() };
-    let watched = Watched::begin(id, call, lease, &context.watchers);
+    let _watched = Watched::begin(id, call, lease, &context.watchers);
     if call.pace.rounds == 0 {
         tokio::time::sleep(call.pace.thinking).await;
     }
     for _ in 0..call.pace.rounds {
         match step(context, call, id, fence).await {
-            Ok(Step::Done) => {}
-            Ok(Step::Stopped) => return watched.end(End::Stopped),
+            Ok(Some(())) => {}
+            Ok(None) => return,
             Err(error) => {
-                say(&Line::Wrong {
-                    what: format!("{error:#}"),
-                });
+                say(&Line::Wrong(format!("{error:#}")));
                 return;
             }
         }
     }
 }
 
-enum Step {
-    Done,
-    /// By the fencing token.
-    Stopped,
-}
-
-async fn step(context: &Context, call: &Call, id: u64, fence: u64) -> Result<Step> {
+/// Returns `None` if the counter has rejected the fencing token.
+async fn step(context: &Context, call: &Call, id: u64, fence: u64) -> Result<Option<()>> {
     let key = name(call.key);
-    let holder = format!("{}:{id}", std::process::id());
-    let mut resource = context.resource.clone();
-    let Some(value) = resource.read(&key, fence, &holder).await? else {
-        return Ok(Step::Stopped);
+    let mut connection = context.resource.clone();
+    let read: Option<u64> = resource::read(&key, fence, id).query_async(&mut connection).await?;
+    let Some(value) = read else {
+        return Ok(None);
     };
     if call.pace.blocking {
         thread::sleep(call.pace.thinking);
     } else {
         tokio::time::sleep(call.pace.thinking).await;
     }
-    Ok(match resource.write(&key, fence, value).await? {
-        Some(_) => Step::Done,
-        None => Step::Stopped,
-    })
+    let written: Option<u64> = resource::write(&key, fence, value + 1)
+        .query_async(&mut connection)
+        .await?;
+    Ok(written.map(drop))
 }

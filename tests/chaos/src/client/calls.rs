@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use lock_runtime::{LockError, current, distributed_lock};
+use lock_tests::platform;
 
 use super::body::{Pace, hold};
 use super::{Context, EXPORT, HOT, LED, MANY, PERMITS, TTL, name, say};
-use crate::clock;
 use crate::protocol::Line;
 
 /// What one call is about.
@@ -28,7 +28,7 @@ impl Call {
         Self {
             key,
             pace,
-            asked: clock::now(),
+            asked: platform::now(),
             started: AtomicBool::new(false),
         }
     }
@@ -59,9 +59,7 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
             match tokio::time::timeout(patience, calling).await {
                 Ok(result) => tell(&call, result),
                 Err(_) if call.started.load(Ordering::SeqCst) => {}
-                Err(_) => say(&Line::Unknown {
-                    reason: "the caller gave up".to_owned(),
-                }),
+                Err(_) => say(&Line::Unknown),
             }
         } else {
             tell(&call, calling.await);
@@ -111,9 +109,9 @@ fn tell(call: &Call, result: Result<(), LockError>) {
             cause: format!("{cause:?} before the body"),
         },
         None if error.is_conflict() => Line::Conflict,
-        None if error.is_unavailable() && no_answer(&reason) => Line::Unknown { reason },
-        None if error.is_unavailable() => Line::Unavailable { reason },
-        None => Line::Wrong { what: reason },
+        None if error.is_unavailable() && no_answer(&reason) => Line::Unknown,
+        None if error.is_unavailable() => Line::Unavailable,
+        None => Line::Wrong(reason),
     });
 }
 
@@ -175,8 +173,6 @@ async fn with_a_guard(context: &Context, call: &Call, wait: Duration) -> Result<
 async fn body(context: &Context, call: &Call) {
     match current() {
         Some(lease) => hold(context, call, lease).await,
-        None => say(&Line::Wrong {
-            what: "no lease in a body".to_owned(),
-        }),
+        None => say(&Line::Wrong("no lease in a body".to_owned())),
     }
 }

@@ -6,31 +6,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{Lease, LockError, LostReason};
+use lock_tests::platform;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use super::calls::Call;
 use super::say;
-use crate::clock;
 use crate::protocol::Line;
 
 /// How often the deadline of a lease is looked at: a process that is paused past it cannot look any
 /// more.
 const LOOK: Duration = Duration::from_millis(25);
 
-/// How a body ended by itself.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    Finished,
-    /// The counter refused its fencing token.
-    Stopped,
-}
-
 /// Lives in a body; its drop is the body's end.
 pub(super) struct Watched {
     id: u64,
     lease: Lease,
-    end: End,
     seen: Arc<Seen>,
     watch: JoinHandle<()>,
 }
@@ -46,7 +37,7 @@ struct Seen {
 
 impl Seen {
     fn look(&self, lease: &Lease) {
-        let now = clock::now();
+        let now = platform::now();
         let remaining = u64::try_from(lease.remaining().as_nanos()).unwrap_or_default();
         if remaining > 0 {
             self.deadline.store(now + remaining, Ordering::SeqCst);
@@ -57,7 +48,7 @@ impl Seen {
 impl Watched {
     /// The body begins now.
     pub(super) fn begin(id: u64, call: &Call, lease: Lease, watchers: &Handle) -> Watched {
-        let granted = clock::now();
+        let granted = platform::now();
         say(&Line::Got {
             id,
             key: call.key,
@@ -69,18 +60,7 @@ impl Watched {
         seen.deadline.store(granted, Ordering::SeqCst);
         seen.look(&lease);
         let watch = watchers.spawn(watch(lease.clone(), Arc::clone(&seen)));
-        Watched {
-            id,
-            lease,
-            end: End::Finished,
-            seen,
-            watch,
-        }
-    }
-
-    /// The body ends now, in this way.
-    pub(super) fn end(mut self, end: End) {
-        self.end = end;
+        Watched { id, lease, seen, watch }
     }
 }
 
@@ -89,7 +69,7 @@ async fn watch(lease: Lease, seen: Arc<Seen>) {
         tokio::select! {
             biased;
             _ = lease.lost() => {
-                seen.lost.store(clock::now(), Ordering::SeqCst);
+                seen.lost.store(platform::now(), Ordering::SeqCst);
                 return;
             }
             () = tokio::time::sleep(LOOK) => seen.look(&lease),
@@ -99,7 +79,7 @@ async fn watch(lease: Lease, seen: Arc<Seen>) {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        let now = clock::now();
+        let now = platform::now();
         self.watch.abort();
         let id = self.id;
         say(&match self.lease.ensure_held() {
@@ -120,11 +100,7 @@ impl Drop for Watched {
                     cause: format!("{reason:?}"),
                 }
             }
-            Ok(()) | Err(_) => Line::Ended {
-                id,
-                at: now,
-                stopped: self.end == End::Stopped,
-            },
+            Ok(()) | Err(_) => Line::Ended { id, at: now },
         });
     }
 }
