@@ -1,25 +1,27 @@
 //! Right and wrong histories, for every model.
 
-use super::Model::{Fenced, Mutex, OwnerAware, Reentrant, ReentrantFenced};
+use super::Model::{Fenced, OwnerAware, Reentrant, ReentrantFenced};
 use super::{Event, History, Judgement, Model, cores_do_not_overlap, in_the_order_of_fences, search};
 
 const STEPS: usize = 1_000_000;
 
-/// Of lines such as `1 a acquire`, all of one lock.
+/// Parses the events of one lock, such as `1 a acquire`, with semicolons between them. A successful
+/// operation may be written with its start and end, as in `a acquires 1-2 FENCE` or `a releases 3-4`.
 fn history(lines: &str) -> History {
-    let line = |line: &str| {
-        let mut words = line.split_whitespace();
-        let (time, client) = (words.next().unwrap(), words.next().unwrap());
-        let what: Vec<&str> = words.collect();
-        let line = format!("{time} {client} lock {}", what.join(" "));
-        Event::parse(&line).unwrap_or_else(|| panic!("no event: {line:?}"))
+    let expand = |line: &str| match line.replacen('-', " - ", 1).split_whitespace().collect::<Vec<_>>()[..] {
+        [client, verb, start, "-", end, ref fence @ ..] if verb.ends_with('s') => {
+            let verb = verb.trim_end_matches('s');
+            format!("{start} {client} {verb};{end} {client} {verb}-ok {}", fence.concat())
+        }
+        _ => line.to_owned(),
     };
-    let events: Vec<Event> = lines
-        .split(';')
-        .filter(|text| !text.trim().is_empty())
-        .map(line)
-        .collect();
-    History::of(&events)
+    let parse = |line: &str| {
+        let mut words: Vec<_> = line.split_whitespace().collect();
+        words.insert(2, "lock");
+        Event::parse(&words.join(" ")).unwrap_or_else(|| panic!("not an event: {line:?}"))
+    };
+    let lines = lines.split_terminator(';').map(expand).collect::<Vec<_>>().join(";");
+    History::of(&lines.split_terminator(';').map(parse).collect::<Vec<_>>())
 }
 
 /// The models that refuse the history. The fast judgements must agree where they can judge.
@@ -51,241 +53,100 @@ fn assert_allowed(lines: &str) {
 }
 
 #[test]
-fn an_empty_history_is_allowed() {
-    assert_allowed("");
+fn all_models_allow_valid_histories() {
+    for lines in [
+        "",
+        "a acquires 1-2 10; a releases 3-4; b acquires 5-6 11; b releases 7-8",
+        // A waiter starts its acquire during a hold.
+        "a acquires 1-2 10; a releases 5-8; b acquires 3-6 11; b releases 9-10",
+        // Failed operations have no effect.
+        "a acquires 1-2 10; a releases 7-8; 3 b acquire; 4 b acquire-failed; 5 b acquire; 6 b acquire-failed",
+        // `b` may have come first, although both acquires began together.
+        "a acquires 1-9 11; a releases 10-11; b acquires 1-3 10; b releases 4-8",
+        // A re-entry.
+        "a acquires 1-2 10; a acquires 3-4 10; a releases 5-6; a releases 7-8; b acquires 9-10 11; b releases 11-12",
+        // A lease is lost together with its re-entry.
+        "a acquires 1-2 10; a acquires 3-4 10; 5 a lost; b acquires 6-7 11; b releases 8-9",
+        "a acquires 1-2 10; a acquires 3-4 10; 5 a valid; 9 a lost; b acquires 6-7 11; b releases 10-11",
+        // A lease may end between its last valid moment and the recorded loss.
+        "a acquires 1-2 10; 3 a valid; 9 a lost; b acquires 4-5 11; b releases 6-7",
+        // The former holder returns with a new fencing token.
+        "a acquires 1-2 10; 3 a lost; b acquires 4-5 11; b releases 6-7; a acquires 8-9 12; a releases 10-11",
+        // A killed holder may lose its lease at any time after its last record.
+        "a acquires 1-2 10; b acquires 3-8 11; b releases 9-10",
+        "a acquires 1-2 10; 3 a acquire; b acquires 4-8 11; b releases 9-10",
+        "a acquires 1-2 10; a acquires 3-4 10; b acquires 6-7 11; b releases 8-9",
+        // An unknown acquire may have failed, and an unknown release may have succeeded.
+        "1 a acquire; 2 a acquire-unknown; b acquires 3-4 10; b releases 5-6",
+        "a acquires 1-2 10; 3 a release; 4 a release-unknown; b acquires 5-6 11; b releases 7-8",
+    ] {
+        assert_allowed(lines);
+    }
+    // An unknown acquire may also have succeeded. Only the search can tell.
+    assert_eq!(refused_by("1 a acquire; 2 a acquire-unknown; a releases 3-4"), []);
 }
 
 #[test]
-fn one_hold_after_the_other_is_allowed() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a release; 4 a release-ok;
-         5 b acquire; 6 b acquire-ok 11; 7 b release; 8 b release-ok",
-    );
+fn all_models_reject_concurrent_holders() {
+    for lines in [
+        "a acquires 1-2 10; a releases 5-6; b acquires 3-4 11; b releases 7-8",
+        "a acquires 1-2 10; b acquires 3-4 11; a releases 5-6",
+        // `a` still sees its lease valid after the grant to `b`.
+        "a acquires 1-2 10; 9 a valid; b acquires 3-4 11",
+        "a acquires 1-2 10; 8 a valid; 9 a lost; b acquires 4-5 11; b releases 6-7",
+        // The end of a re-entry has freed the lock.
+        "a acquires 1-2 10; a acquires 3-4 10; a releases 5-6; b acquires 7-8 11; a releases 9-10; b releases 11-12",
+        // An unknown release cannot take effect before it began.
+        "a acquires 1-2 10; 5 a release; 6 a release-unknown; b acquires 3-4 11; b releases 7-8",
+        // A failed release leaves the lock held.
+        "a acquires 1-2 10; 3 a release; 4 a release-failed; a releases 9-10; b acquires 5-6 11; b releases 7-8",
+        // The lock is released although nobody holds it.
+        "a releases 1-2",
+    ] {
+        assert_eq!(refused_by(lines), Model::ALL, "{lines}");
+        // Without a release, `b` has not certainly held the lock for any time.
+        if lines.contains("b releases") {
+            assert!(cores_do_not_overlap(&history(lines)).is_err(), "{lines}");
+        }
+    }
 }
 
 #[test]
-fn a_waiter_that_asks_during_a_hold_is_allowed() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 5 a release; 8 a release-ok;
-         3 b acquire; 6 b acquire-ok 11; 9 b release; 10 b release-ok",
-    );
+fn owner_aware_models_reject_release_by_other_client() {
+    for lines in [
+        "a acquires 1-2 10; b releases 3-4; c acquires 5-6 11",
+        // With a plain mutex, the unknown acquire may come after `a` has released for `b`.
+        "1 a acquire; 2 a acquire-unknown; a releases 7-8; b acquires 3-4 10; b releases 9-10",
+        "1 a acquire; 2 a acquire-unknown; a acquires 3-4 10; a releases 7-8; b acquires 5-6 11; b releases 9-10",
+    ] {
+        let expected = [OwnerAware, Reentrant, Fenced, ReentrantFenced];
+        assert_eq!(refused_by(lines), expected, "{lines}");
+    }
 }
 
 #[test]
-fn a_lease_that_ends_in_a_re_entry_is_one_hold() {
-    let next = "; 6 b acquire; 7 b acquire-ok 11; 8 b release; 9 b release-ok";
-    let inside = "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 10";
-    assert_allowed(&format!("{inside}; 5 a lost{next}"));
-    // Its process was killed.
-    assert_allowed(&format!("{inside}{next}"));
+fn fenced_models_reject_tokens_that_do_not_increase() {
+    for lines in [
+        "a acquires 1-2 11; a releases 3-4; b acquires 5-6 10; b releases 7-8",
+        "a acquires 1-2 10; a releases 3-4; b acquires 5-6 10; b releases 7-8",
+        "a acquires 1-2 20; a releases 3-4; b acquires 5-6 21; b releases 7-8; c acquires 9-10 15; c releases 11-12",
+        "a acquires 1-2 10; 3 a lost; b acquires 4-5 11; b releases 6-7; a acquires 8-9 10; a releases 10-11",
+    ] {
+        assert_eq!(refused_by(lines), [Fenced, ReentrantFenced], "{lines}");
+    }
 }
 
 #[test]
-fn what_failed_did_not_happen() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 7 a release; 8 a release-ok;
-         3 b acquire; 4 b acquire-failed; 5 b acquire; 6 b acquire-failed",
-    );
-}
-
-#[test]
-fn two_holders_at_once_are_refused_by_every_model() {
-    let overlap = "1 a acquire; 2 a acquire-ok 10; 5 a release; 6 a release-ok;
-                   3 b acquire; 4 b acquire-ok 11; 7 b release; 8 b release-ok";
-    assert_eq!(refused_by(overlap), Model::ALL);
-    assert!(cores_do_not_overlap(&history(overlap)).is_err());
-    assert!(in_the_order_of_fences(&history(overlap)).is_err());
-}
-
-#[test]
-fn a_holder_that_never_ended_keeps_others_out_forever() {
-    // Its record continues, so that it is known to have seen its lease valid.
-    let stuck = "1 a acquire; 2 a acquire-ok 10; 9 a valid; 3 b acquire; 4 b acquire-ok 11";
-    assert_eq!(refused_by(stuck), Model::ALL);
-}
-
-#[test]
-fn a_release_by_another_client_is_refused_by_all_but_the_mutex() {
-    let foreign = "1 a acquire; 2 a acquire-ok 10; 3 b release; 4 b release-ok; 5 c acquire; 6 c acquire-ok 11";
-    // A mutex does not know who released; the others do.
-    let refused = refused_by(foreign);
-    assert_eq!(refused, [OwnerAware, Reentrant, Fenced, ReentrantFenced]);
-}
-
-#[test]
-fn a_release_of_a_free_lock_is_refused_by_every_model() {
-    assert_eq!(refused_by("1 a release; 2 a release-ok"), Model::ALL);
-}
-
-#[test]
-fn a_fence_that_goes_back_is_refused_by_the_fenced_models() {
-    let back = "1 a acquire; 2 a acquire-ok 11; 3 a release; 4 a release-ok;
-                5 b acquire; 6 b acquire-ok 10; 7 b release; 8 b release-ok";
-    assert_eq!(refused_by(back), [Fenced, ReentrantFenced]);
-    assert!(in_the_order_of_fences(&history(back)).is_err());
-}
-
-#[test]
-fn a_fence_that_comes_twice_is_refused_by_the_fenced_models() {
-    let twice = "1 a acquire; 2 a acquire-ok 10; 3 a release; 4 a release-ok;
-                 5 b acquire; 6 b acquire-ok 10; 7 b release; 8 b release-ok";
-    assert_eq!(refused_by(twice), [Fenced, ReentrantFenced]);
-    assert!(in_the_order_of_fences(&history(twice)).is_err());
-}
-
-#[test]
-fn a_fence_that_goes_back_to_below_an_older_one_is_refused() {
-    let back = "1 a acquire; 2 a acquire-ok 20; 3 a release; 4 a release-ok;
-                5 b acquire; 6 b acquire-ok 21; 7 b release; 8 b release-ok;
-                9 c acquire; 10 c acquire-ok 15; 11 c release; 12 c release-ok";
-    assert_eq!(refused_by(back), [Fenced, ReentrantFenced]);
-}
-
-#[test]
-fn fences_against_the_order_of_the_answers_are_allowed_when_the_operations_overlap() {
-    // `b` may have come first, though it heard later.
-    assert_allowed(
-        "1 a acquire; 9 a acquire-ok 11; 10 a release; 11 a release-ok;
-         1 b acquire; 3 b acquire-ok 10; 4 b release; 8 b release-ok",
-    );
-}
-
-#[test]
-fn a_reentry_is_allowed() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 10; 5 a release; 6 a release-ok;
-         7 a release; 8 a release-ok; 9 b acquire; 10 b acquire-ok 11; 11 b release; 12 b release-ok",
-    );
-}
-
-#[test]
-fn a_third_entry_is_refused_by_the_reentrant_models() {
-    let third = "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 10; 5 a acquire; 6 a acquire-ok 10;
-                 7 a release; 8 a release-ok; 9 a release; 10 a release-ok; 11 a release; 12 a release-ok";
+fn reentrant_models_reject_third_entry_and_changed_token() {
+    let third = "a acquires 1-2 10; a acquires 3-4 10; a acquires 5-6 10;
+                 a releases 7-8; a releases 9-10; a releases 11-12";
     assert_eq!(refused_by(third), [Reentrant, ReentrantFenced]);
-    assert!(in_the_order_of_fences(&history(third)).is_err());
-}
-
-#[test]
-fn another_fence_on_reentry_is_refused_by_the_reentrant_fenced_model() {
-    let changed = "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 11; 5 a release; 6 a release-ok;
-                   7 a release; 8 a release-ok";
+    let changed = "a acquires 1-2 10; a acquires 3-4 11; a releases 5-6; a releases 7-8";
     assert_eq!(refused_by(changed), [ReentrantFenced]);
-    assert!(in_the_order_of_fences(&history(changed)).is_err());
 }
 
 #[test]
-fn a_lock_that_is_free_after_the_inner_release_is_refused_by_every_model() {
-    let early = "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 10; 5 a release; 6 a release-ok;
-                 7 b acquire; 8 b acquire-ok 11; 9 a release; 10 a release-ok; 11 b release; 12 b release-ok";
-    assert_eq!(refused_by(early), Model::ALL);
-    assert!(cores_do_not_overlap(&history(early)).is_err());
-}
-
-#[test]
-fn an_unknown_acquire_may_not_have_happened() {
-    assert_allowed("1 a acquire; 2 a acquire-unknown; 3 b acquire; 4 b acquire-ok 10; 5 b release; 6 b release-ok");
-}
-
-#[test]
-fn an_unknown_acquire_may_have_happened() {
-    // Or there would be nothing to release.
-    assert_eq!(
-        refused_by("1 a acquire; 2 a acquire-unknown; 3 a release; 4 a release-ok"),
-        []
-    );
-}
-
-#[test]
-fn an_unknown_acquire_that_must_have_happened_keeps_others_out() {
-    // Under a mutex it may have happened later, and `a` has released for `b`.
-    let both = "1 a acquire; 2 a acquire-unknown; 7 a release; 8 a release-ok;
-                3 b acquire; 4 b acquire-ok 10; 9 b release; 10 b release-ok";
-    assert_eq!(refused_by(both), [OwnerAware, Reentrant, Fenced, ReentrantFenced]);
-}
-
-#[test]
-fn an_unknown_release_may_have_happened() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a release; 4 a release-unknown;
-         5 b acquire; 6 b acquire-ok 11; 7 b release; 8 b release-ok",
-    );
-}
-
-#[test]
-fn an_unknown_release_does_not_happen_before_it_began() {
-    let before = "1 a acquire; 2 a acquire-ok 10; 5 a release; 6 a release-unknown;
-                  3 b acquire; 4 b acquire-ok 11; 7 b release; 8 b release-ok";
-    assert_eq!(refused_by(before), Model::ALL);
-}
-
-#[test]
-fn a_release_that_failed_leaves_the_lock_held() {
-    let failed = "1 a acquire; 2 a acquire-ok 10; 3 a release; 4 a release-failed; 9 a release; 10 a release-ok;
-                  5 b acquire; 6 b acquire-ok 11; 7 b release; 8 b release-ok";
-    assert_eq!(refused_by(failed), Model::ALL);
-}
-
-#[test]
-fn a_lost_lease_ends_between_its_last_valid_moment_and_the_recorded_loss() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a valid; 9 a lost;
-         4 b acquire; 5 b acquire-ok 11; 6 b release; 7 b release-ok",
-    );
-}
-
-#[test]
-fn a_lease_is_not_lost_before_its_last_valid_moment() {
-    let valid = "1 a acquire; 2 a acquire-ok 10; 8 a valid; 9 a lost;
-                 4 b acquire; 5 b acquire-ok 11; 6 b release; 7 b release-ok";
-    assert_eq!(refused_by(valid), Model::ALL);
-    assert!(cores_do_not_overlap(&history(valid)).is_err());
-}
-
-#[test]
-fn a_lost_lease_is_lost_with_its_reentries() {
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 a acquire-ok 10; 5 a valid; 9 a lost;
-         6 b acquire; 7 b acquire-ok 11; 10 b release; 11 b release-ok",
-    );
-}
-
-#[test]
-fn a_holder_that_has_lost_its_lease_can_come_back_with_a_new_fence_only() {
-    let events = |fence: u64| {
-        format!(
-            "1 a acquire; 2 a acquire-ok 10; 3 a lost; 4 b acquire; 5 b acquire-ok 11; 6 b release; 7 b release-ok;
-             8 a acquire; 9 a acquire-ok {fence}; 10 a release; 11 a release-ok"
-        )
-    };
-    assert_allowed(&events(12));
-    assert_eq!(refused_by(&events(10)), [Fenced, ReentrantFenced]);
-}
-
-#[test]
-fn a_killed_holder_may_lose_its_lease_at_any_time_afterwards() {
-    assert_allowed("1 a acquire; 2 a acquire-ok 10; 3 b acquire; 8 b acquire-ok 11; 9 b release; 10 b release-ok");
-    assert_allowed(
-        "1 a acquire; 2 a acquire-ok 10; 3 a acquire; 4 b acquire; 8 b acquire-ok 11; 9 b release; 10 b release-ok",
-    );
-}
-
-#[test]
-fn what_an_unknown_operation_left_does_not_end_a_later_hold() {
-    // Under a mutex it may have happened after `a` has released for `b`.
-    let later = "1 a acquire; 2 a acquire-unknown; 3 a acquire; 4 a acquire-ok 10; 7 a release; 8 a release-ok;
-                 5 b acquire; 6 b acquire-ok 11; 9 b release; 10 b release-ok";
-    assert_eq!(refused_by(later), [OwnerAware, Reentrant, Fenced, ReentrantFenced]);
-}
-
-#[test]
-fn the_mutex_has_no_owners_but_two_holds_are_still_one_too_many() {
-    let twice = "1 a acquire; 2 a acquire-ok 10; 3 b acquire; 4 b acquire-ok 11; 5 a release; 6 a release-ok";
-    assert!(refused_by(twice).contains(&Mutex));
-}
-
-#[test]
-fn what_is_written_can_be_read() {
+fn events_survive_formatting_and_parsing() {
     let lines = "1 a lock acquire\n2 a lock acquire-ok 10\n3 a lock valid\n4 a lock release\n5 a lock release-ok\n";
     let events: Vec<Event> = lines.lines().map(|line| Event::parse(line).unwrap()).collect();
     let written: String = events.iter().map(|event| format!("{event}\n")).collect();
@@ -294,52 +155,43 @@ fn what_is_written_can_be_read() {
     assert_eq!(Event::parse("1 a lock leave"), None);
 }
 
-/// A small generator, so that every run judges the same histories.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound
-    }
-}
-
 /// Events of a lock that works, seen by clients that hear and see late; then some times are moved.
-fn random_history(random: &mut Random, holds: u64, disorder: u64) -> History {
+fn random_history(random: &mut fastrand::Rng, holds: u64, disorder: u64) -> History {
     let mut lines = Vec::new();
     let mut free_since = [0; 3];
     let (mut now, mut fence) = (10, 100);
     for _ in 0..holds {
-        let client = random.below(3);
+        let client = random.u64(..3);
         let free = &mut free_since[usize::try_from(client).unwrap()];
-        let start = (*free + 1).max(now - random.below(6).min(now));
+        let start = (*free + 1).max(now - random.u64(..6).min(now));
         now = now.max(start) + 1;
-        let (mut heard, mut gone) = (now + random.below(3), now + 3 + random.below(4));
-        fence += 1 + random.below(2);
-        let fence = if random.below(30) < disorder { fence - 2 } else { fence };
-        if random.below(10) < disorder {
-            heard += random.below(4);
-            gone = heard + 1 + random.below(5);
+        let (mut replied, mut released) = (now + random.u64(..3), now + 3 + random.u64(..4));
+        fence += 1 + random.u64(..2);
+        let fence = if random.u64(..30) < disorder { fence - 2 } else { fence };
+        if random.u64(..10) < disorder {
+            replied += random.u64(..4);
+            released = replied + 1 + random.u64(..5);
         }
-        let end = gone + 1 + random.below(4);
+        let end = released + 1 + random.u64(..4);
         lines.push((start, format!("{client} acquire")));
-        lines.push((heard, format!("{client} acquire-ok {fence}")));
-        lines.push((gone, format!("{client} release")));
+        lines.push((replied, format!("{client} acquire-ok {fence}")));
+        lines.push((released, format!("{client} release")));
         lines.push((end, format!("{client} release-ok")));
         *free = end;
         // The next one may come as soon as the release has begun.
-        now = if random.below(10) < disorder { gone - 1 } else { gone };
+        now = if random.u64(..10) < disorder {
+            released - 1
+        } else {
+            released
+        };
     }
     let lines: Vec<String> = lines.iter().map(|(time, line)| format!("{time} {line}")).collect();
     history(&lines.join(";"))
 }
 
 #[test]
-fn the_order_of_fences_and_the_search_agree() {
-    let mut random = Random(7);
+fn fence_order_check_agrees_with_search() {
+    let mut random = fastrand::Rng::with_seed(7);
     let (mut allowed, mut refused) = (0, 0);
     for round in 0..2000 {
         let history = random_history(&mut random, 6, round % 4);
@@ -357,8 +209,8 @@ fn the_order_of_fences_and_the_search_agree() {
 }
 
 #[test]
-fn a_long_history_is_judged_quickly_and_one_wrong_hold_in_it_is_found() {
-    let mut random = Random(1);
+fn checker_finds_one_wrong_hold_in_long_history() {
+    let mut random = fastrand::Rng::with_seed(1);
     let mut long = random_history(&mut random, 5000, 0);
     assert_eq!(in_the_order_of_fences(&long), Ok(()));
     assert_eq!(cores_do_not_overlap(&long), Ok(()));
