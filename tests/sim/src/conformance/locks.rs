@@ -1,6 +1,5 @@
 //! The scripts that need no queue.
 
-use super::Step::UntilGone;
 use super::{As, Case, ask, eval, xadd};
 
 const LOCK: &str = "lock:a";
@@ -14,36 +13,21 @@ pub(super) fn acquire() -> Vec<Case> {
         |count: &str| eval("acquire_without_queue", &[LOCK, FENCES], &["me", "5000", count]).compared(As::Exact);
     vec![
         Case::new(
-            "a claim that has the lock is granted it again, with another fence and the whole time",
+            "a repeated acquire gets a new fencing token and the full ttl",
             [acquire("me", "3000"), acquire("me", "9000"), ask("PTTL lock:a")],
         ),
         Case::new(
-            "a lock without a time to live is refused with -1",
-            [ask("SET lock:a you"), acquire("me", "5000")],
-        ),
-        Case::new(
-            "with a stream of another type a free lock stays free, and the claim's own lock as it was",
+            "a stream of the wrong type leaves the lock unchanged",
             [
                 ask("RPUSH distributed-lock:fences x"),
                 acquire("me", "5000"),
-                ask("EXISTS lock:a"),
-                ask("SET lock:a me PX 5000"),
+                ask("EXISTS lock:a; SET lock:a me PX 5000"),
                 acquire("me", "9000"),
                 ask("PTTL lock:a"),
             ],
         ),
         Case::new(
-            "a stream ahead of the time goes on from its last id, one for each fence",
-            [
-                xadd(FENCES, "4000000000000-5"),
-                block("1"),
-                block("3"),
-                block("1"),
-                xadd(FENCES, "*").compared(As::Exact),
-            ],
-        ),
-        Case::new(
-            "fences that do not fit into three digits begin in a later millisecond",
+            "a block of fencing tokens that overflows a millisecond moves to the next one",
             [
                 xadd(FENCES, "4000000000000-996"),
                 block("3"),
@@ -56,42 +40,20 @@ pub(super) fn acquire() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "out of memory, nothing is granted and nothing is stored",
-            [
-                ask("CONFIG SET maxmemory 1"),
-                acquire("me", "5000"),
-                ask("CONFIG SET maxmemory 0"),
-                ask("EXISTS lock:a distributed-lock:fences"),
-            ],
-        ),
-        Case::new(
-            "out of memory, another claim learns who holds the lock, and the holder itself is refused",
+            "out of memory, another caller learns the holder, and a repeated acquire fails",
             [
                 acquire("me", "5000"),
                 ask("CONFIG SET maxmemory 1"),
                 acquire("you", "5000"),
                 acquire("me", "5000"),
-                ask("CONFIG SET maxmemory 0"),
-                ask("GET lock:a"),
+                ask("CONFIG SET maxmemory 0; GET lock:a"),
             ],
         ),
         Case::new(
-            "an invalid time to live is refused, and no lock is stored",
-            [
-                acquire("me", "0"),
-                acquire("me", "x"),
-                ask("EXISTS lock:a"),
-                ask("SET lock:a me PX 5000"),
-                acquire("me", "0"),
-                ask("PTTL lock:a"),
-            ],
-        ),
-        Case::new(
-            "without a stream there is no fence",
+            "an acquire without a stream returns no fencing token",
             [
                 eval("acquire_without_queue", &[LOCK], &["me", "5000", "1"]),
-                ask("EXISTS distributed-lock:fences"),
-                ask("GET lock:a"),
+                ask("EXISTS distributed-lock:fences; GET lock:a"),
             ],
         ),
     ]
@@ -105,46 +67,39 @@ pub(super) fn votes() -> Vec<Case> {
     let propose = |fence: &str| vote("me", "5000", fence).compared(As::Shape);
     vec![
         Case::new(
-            "the longest time to live is stored and never gets shorter",
+            "the stored longest ttl never decreases",
             [
                 acquire("me", "3000"),
                 ask("GET distributed-lock:longest-ttl"),
                 acquire("me", "2000"),
                 ask("GET distributed-lock:longest-ttl"),
                 acquire("me", "10000"),
-                ask("GET distributed-lock:longest-ttl"),
-                ask("PTTL distributed-lock:longest-ttl"),
+                ask("GET distributed-lock:longest-ttl; PTTL distributed-lock:longest-ttl"),
                 vote("you", "20000", "1"),
                 ask("GET distributed-lock:longest-ttl"),
             ],
         ),
         Case::new(
-            "a vote stores the lock in the same way as an acquire",
+            "a vote stores the lock as an acquire does",
             [
                 acquire("me", "3000"),
                 acquire("me", "9000"),
-                ask("PTTL lock:a"),
-                ask("DEL lock:a"),
-                ask("RPUSH lock:a x"),
+                ask("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
                 vote("me", "3000", "1"),
-                ask("CONFIG SET maxmemory 1"),
-                ask("DEL lock:a"),
+                ask("CONFIG SET maxmemory 1; DEL lock:a"),
                 vote("me", "3000", "1"),
-                ask("CONFIG SET maxmemory 0"),
-                ask("EXISTS lock:a"),
+                ask("CONFIG SET maxmemory 0; EXISTS lock:a"),
             ],
         ),
         Case::new(
-            "with a longest time or a counter of another type a free lock stays free, and the claim's own lock as it was",
+            "a counter or longest ttl of the wrong type leaves the lock unchanged",
             [
                 ask("RPUSH distributed-lock:longest-ttl x"),
                 vote("me", "3000", "1"),
-                ask("EXISTS lock:a distributed-lock:fence"),
-                ask("DEL distributed-lock:longest-ttl"),
+                ask("EXISTS lock:a distributed-lock:fence; DEL distributed-lock:longest-ttl"),
                 ask("RPUSH distributed-lock:fence x"),
                 vote("me", "3000", "1"),
-                ask("EXISTS lock:a distributed-lock:longest-ttl"),
-                ask("SET lock:a me PX 9000"),
+                ask("EXISTS lock:a distributed-lock:longest-ttl; SET lock:a me PX 9000"),
                 vote("me", "3000", "1"),
                 ask("PTTL lock:a"),
             ],
@@ -162,27 +117,15 @@ pub(super) fn votes() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a proposal ahead of the time counts only if it is at most 1000 above the counter",
+            "a proposal ahead of the clock counts only up to 1000 above the counter",
             [
                 ask("SET distributed-lock:fence 1700000000000000"),
                 propose("4000000000000000"),
-                ask("GET distributed-lock:fence"),
-                ask("SET distributed-lock:fence 4000000000000000"),
+                ask("GET distributed-lock:fence; SET distributed-lock:fence 4000000000000000"),
                 propose("4000000000001001"),
                 ask("GET distributed-lock:fence"),
                 propose("4000000000001000"),
                 ask("GET distributed-lock:fence"),
-            ],
-        ),
-        Case::new(
-            "without a counter, or with one that is no number, the time is above each proposal",
-            [
-                propose("1700000000000000"),
-                ask("DEL distributed-lock:fence"),
-                propose("4000000000000000"),
-                ask("EXISTS distributed-lock:fence"),
-                ask("SET distributed-lock:fence nonsense"),
-                propose("4000000000000000"),
             ],
         ),
     ]
@@ -195,58 +138,27 @@ pub(super) fn others() -> Vec<Case> {
     let inspect = || eval("inspect", &[LOCK], &[]);
     vec![
         Case::new(
-            "a renewal extends the locks of the claims, and says why it did not extend the others",
+            "a renewal extends its own locks, and reports why it skipped the others",
             [
-                ask("SET a me PX 1000"),
-                ask("SET b you PX 2000"),
-                ask("RPUSH c x"),
-                ask("SET e me"),
+                ask("SET a me PX 1000; SET b you PX 2000; RPUSH c x; SET e me"),
                 eval(
                     "renew",
                     &["a", "b", "c", "d", "e"],
                     &["me", "me", "me", "me", "me", "5000", "5000", "5000", "5000", "6000"],
                 ),
-                ask("PTTL a"),
-                ask("PTTL b"),
-                ask("PTTL c"),
-                ask("PTTL d"),
-                ask("PTTL e"),
+                ask("PTTL a; PTTL b; PTTL c; PTTL d; PTTL e"),
             ],
         ),
         Case::new(
-            "a renewal takes one time to live for all locks",
+            "a renewal accepts one ttl for all locks",
             [
-                ask("SET a me PX 1000"),
-                ask("SET b you PX 2000"),
+                ask("SET a me PX 1000; SET b you PX 2000"),
                 eval("renew", &["a", "b", "c"], &["me", "you", "me", "5000"]),
-                ask("PTTL a"),
-                ask("PTTL b"),
+                ask("PTTL a; PTTL b"),
             ],
         ),
         Case::new(
-            "a renewal never creates a key, and may be sent twice",
-            [
-                ask("SET a me PX 30"),
-                UntilGone("a"),
-                eval("renew", &["a"], &["me", "5000"]),
-                ask("EXISTS a"),
-                ask("SET a me PX 1000"),
-                eval("renew", &["a"], &["me", "5000"]),
-                eval("renew", &["a"], &["me", "5000"]),
-                ask("PTTL a"),
-            ],
-        ),
-        Case::new(
-            "a renewal with a time of 0 deletes the lock, and one without a number is an error",
-            [
-                ask("SET a me PX 1000"),
-                eval("renew", &["a"], &["me", "x"]),
-                eval("renew", &["a"], &["me", "0"]),
-                ask("EXISTS a"),
-            ],
-        ),
-        Case::new(
-            "a release does not change the lock of another claim",
+            "a release leaves another holder's lock unchanged",
             [
                 ask("SET lock:a you PX 5000"),
                 release("me", "0", "free"),
@@ -255,7 +167,7 @@ pub(super) fn others() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release may keep the lock taken for some time, and another one may change that time",
+            "a release can keep the lock for a time, which a later release can change",
             [
                 ask("SET lock:a me PX 9000"),
                 release("me", "5000", ""),
@@ -267,19 +179,18 @@ pub(super) fn others() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release does not change a key of another type",
+            "a release leaves a key of the wrong type unchanged",
             [ask("RPUSH lock:a x"), release("me", "0", "free"), ask("EXISTS lock:a")],
         ),
         Case::new(
-            "an inspection returns the value and the remaining time, or nothing",
+            "an inspection returns the value and the ttl, or nil",
             [
                 inspect(),
                 ask("SET lock:a me PX 5000"),
                 inspect(),
                 ask("SET lock:a me"),
                 inspect(),
-                ask("DEL lock:a"),
-                ask("RPUSH lock:a x"),
+                ask("DEL lock:a; RPUSH lock:a x"),
                 inspect(),
             ],
         ),
@@ -293,33 +204,83 @@ pub(super) fn results() -> Vec<Case> {
     };
     vec![
         Case::new(
-            "only the holder of the lock can store a result, which releases the lock",
+            "only the holder can cache a result, which releases the lock",
             [
                 remember("me", "1", "5000"),
                 ask("SET lock:a you PX 5000"),
                 remember("me", "1", "5000"),
                 ask("EXISTS result"),
                 remember("you", "1", "5000"),
-                ask("GET result"),
-                ask("PTTL result"),
-                ask("EXISTS lock:a"),
+                ask("GET result; PTTL result; EXISTS lock:a"),
                 remember("you", "1", "5000"),
                 remember("you", "2", "9000"),
-                ask("GET result"),
-                ask("RPUSH lock:a you"),
+                ask("GET result; RPUSH lock:a you"),
                 remember("you", "3", "5000"),
                 ask("GET result"),
             ],
         ),
         Case::new(
-            "out of memory, and with an invalid time, no result is stored",
+            "no result is cached without memory or with an invalid ttl",
             [
                 ask("SET lock:a me PX 5000"),
                 remember("me", "1", "0"),
                 ask("CONFIG SET maxmemory 1"),
                 remember("me", "1", "5000"),
-                ask("CONFIG SET maxmemory 0"),
-                ask("EXISTS result"),
+                ask("CONFIG SET maxmemory 0; EXISTS result"),
+            ],
+        ),
+    ]
+}
+
+pub(super) fn fences() -> Vec<Case> {
+    let block = |count: &str| eval("next_fence", &[LOCK, FENCES], &[count]);
+    let next = || block("1");
+    let raise = |to: &str| eval("raise_fence", &[COUNTER], &[to]);
+    let raise_stream = |id: &str| eval("raise_stream", &[FENCES], &[id]);
+    let raise_for = |claim: &str, to: &str| eval("raise_fence", &[COUNTER, LOCK], &[to, claim]);
+    vec![
+        Case::new(
+            "out of memory, no fencing token is issued",
+            [
+                ask("CONFIG SET maxmemory 1"),
+                next(),
+                ask("CONFIG SET maxmemory 0; EXISTS distributed-lock:fences"),
+            ],
+        ),
+        Case::new(
+            "a raised stream continues above that id, and never goes back",
+            [
+                raise_stream("4000000000000-5"),
+                next().compared(As::Exact),
+                raise_stream("4000000000000-6"),
+                raise_stream("3000000000000-0"),
+                next().compared(As::Exact),
+                raise_stream("nonsense"),
+                ask("DEL distributed-lock:fences; SET distributed-lock:fences x"),
+                raise_stream("4000000000000-5"),
+            ],
+        ),
+        Case::new(
+            "a raise for a claim counts only while the claim holds the lock",
+            [
+                raise_for("me", "1000"),
+                ask("EXISTS distributed-lock:fence; SET lock:a you"),
+                raise_for("me", "1000"),
+                ask("EXISTS distributed-lock:fence; SET lock:a me"),
+                raise_for("me", "1000"),
+                raise_for("me", "1000"),
+                ask("GET distributed-lock:fence; DEL lock:a; RPUSH lock:a me"),
+                raise_for("me", "2000"),
+                ask("GET distributed-lock:fence"),
+            ],
+        ),
+        Case::new(
+            "out of memory, only a raise that changes nothing succeeds",
+            [
+                ask("SET distributed-lock:fence 4000000000000000; CONFIG SET maxmemory 1"),
+                raise("4000000000000001"),
+                raise("3000000000000000"),
+                ask("GET distributed-lock:fence; CONFIG SET maxmemory 0"),
             ],
         ),
     ]

@@ -4,7 +4,7 @@
 //! - [`scripts`]: the library's scripts must reply as recorded.
 
 mod commands;
-mod fences;
+
 mod holders;
 mod locks;
 mod lua;
@@ -39,6 +39,8 @@ pub struct Case {
 enum Step {
     /// Sends a command over a connection, and reads this number of replies.
     Ask(usize, Vec<Vec<u8>>, usize, As),
+    /// Sends commands over the first connection, one after the other.
+    Sequence(Vec<Step>),
     /// Reads a message of a subscription from a connection.
     Message(usize),
     /// Reads all messages that connection 1 has got so far. It must have subscribed to `free`.
@@ -90,16 +92,9 @@ pub fn scripts() -> Vec<Case> {
         locks::votes(),
         locks::others(),
         locks::results(),
-        fences::fences(),
-        waiters::queue(),
-        waiters::releases(),
-        waiters::grants(),
-        waiters::errors(),
-        holders::sharing(),
-        holders::queue(),
-        holders::releases(),
-        holders::several_locks(),
-        holders::errors(),
+        locks::fences(),
+        waiters::cases(),
+        holders::cases(),
     ];
     groups.into_iter().flatten().collect()
 }
@@ -122,7 +117,11 @@ impl Case {
     /// If a key does not expire in time.
     pub fn run(&self, target: &mut dyn Target) -> Vec<String> {
         let mut transcript = transcript::Transcript::default();
-        for step in &self.steps {
+        let steps = self.steps.iter().flat_map(|step| match step {
+            Step::Sequence(steps) => steps.as_slice(),
+            step => std::slice::from_ref(step),
+        });
+        for step in steps {
             match step {
                 Step::Ask(connection, command, replies, compared) => {
                     target.send(*connection, &resp::command(command));
@@ -131,6 +130,7 @@ impl Case {
                         transcript.add(command, &reply, *compared);
                     }
                 }
+                Step::Sequence(_) => unreachable!("sequences are not nested"),
                 Step::Message(connection) => {
                     let message = transcript.read(target, *connection);
                     transcript.add(&[b"a message".to_vec()], &message, As::Ordered);
@@ -165,9 +165,12 @@ impl Case {
     }
 }
 
-/// A command of words, over the first connection.
-fn ask(words: &str) -> Step {
-    on(0, words)
+/// Commands over the first connection, with `; ` between them.
+fn ask(commands: &str) -> Step {
+    match commands.contains("; ") {
+        true => Step::Sequence(commands.split("; ").map(ask).collect()),
+        false => on(0, commands),
+    }
 }
 
 /// A command of words that may have spaces in them.

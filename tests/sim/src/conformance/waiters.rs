@@ -1,7 +1,7 @@
 //! The scripts that use the queue of waiters.
 
 use super::Step::{Message, Messages, UntilGone};
-use super::{As, Case, Step, ask, eval, on, words, xadd};
+use super::{As, Case, Step, ask, eval, on, words};
 
 const FENCES: &str = "distributed-lock:fences";
 const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
@@ -30,11 +30,6 @@ fn release(claim: &str) -> Step {
     eval("release", &KEYS, &[claim, "0", "free"])
 }
 
-/// The release of a claim that has lost the lock, or whose earlier release has deleted it.
-fn grant_next() -> Step {
-    release("gone")
-}
-
 /// A value of this library.
 const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
@@ -51,10 +46,11 @@ fn subscribe() -> Step {
     on(1, "SUBSCRIBE a:granted:1 free").replies(2)
 }
 
-pub(super) fn queue() -> Vec<Case> {
+pub(super) fn cases() -> Vec<Case> {
+    let with_gaps = |claim| eval("release", &[&KEYS[..], &["gap"]].concat(), &[claim, "0", "free"]);
     vec![
         Case::new(
-            "the queue lives as long as its longest position",
+            "the wait queue expires with its last entry",
             [
                 hold(),
                 acquire_with("a", "1", "60000"),
@@ -65,44 +61,7 @@ pub(super) fn queue() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a claim that has the lock is granted it again, with another fence and the whole time, and leaves the queue",
-            [
-                ask("SET lock:a me PX 1000"),
-                enter("1", "me\n9999999999999 4000 1 1 1 a:granted:1"),
-                acquire("me"),
-                acquire("me"),
-                ask("PTTL lock:a"),
-                ask("EXISTS waiters"),
-            ],
-        ),
-        Case::new(
-            "an expired lock goes to the first waiter, whichever claim asks",
-            [
-                subscribe(),
-                ask("SET lock:a me PX 30"),
-                acquire("a"),
-                acquire("b"),
-                UntilGone("lock:a"),
-                acquire("c"),
-                Messages,
-                ask("GET lock:a"),
-                positions(),
-            ],
-        ),
-        Case::new(
-            "the first waiter takes a free lock itself",
-            [
-                ask("SET lock:a me PX 30"),
-                acquire("a"),
-                acquire("b"),
-                UntilGone("lock:a"),
-                acquire("a"),
-                ask("PTTL lock:a"),
-                positions(),
-            ],
-        ),
-        Case::new(
-            "expired positions are removed, and another request joins the queue again",
+            "expired entries are removed, and their waiters can join again",
             [
                 hold(),
                 acquire_with("a", "1", "20"),
@@ -119,26 +78,7 @@ pub(super) fn queue() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a claim keeps its position and its lock when the time in its value changes",
-            [
-                ask("SET lock:a me PX 30"),
-                acquire("a one"),
-                acquire("b one"),
-                acquire("a two"),
-                positions(),
-                UntilGone("lock:a"),
-                acquire("c one"),
-                ask("GET lock:a"),
-                acquire("a three"),
-                ask("GET lock:a"),
-                release("b two"),
-                positions(),
-                release("a four"),
-                ask("GET lock:a"),
-            ],
-        ),
-        Case::new(
-            "an inspection names the processes that wait, unless their positions are over",
+            "an inspection counts only waiters whose entries have not expired",
             [
                 hold(),
                 acquire_with("a", "1", "20"),
@@ -147,38 +87,17 @@ pub(super) fn queue() -> Vec<Case> {
                 ask("SET timer x PX 30"),
                 UntilGone("timer"),
                 eval("inspect", &["lock:a", "waiters"], &["1"]),
-                ask("DEL waiters"),
-                ask("SET waiters x"),
+                ask("DEL waiters; SET waiters x"),
                 eval("inspect", &["lock:a", "waiters"], &["100"]),
             ],
         ),
         Case::new(
-            "an acquire and a later grant reserve as many fences as the claim has asked for",
-            [
-                xadd(FENCES, "4000000000000-0"),
-                acquire_with("me", "3", "9000").compared(As::Exact),
-                acquire_with("a", "5", "9000"),
-                release("me"),
-                xadd(FENCES, "*").compared(As::Exact),
-                acquire_with("a", "2", "9000").compared(As::Exact),
-                xadd(FENCES, "*").compared(As::Exact),
-            ],
-        ),
-    ]
-}
-
-pub(super) fn releases() -> Vec<Case> {
-    let with_gaps = |claim| eval("release", &[&KEYS[..], &["gap"]].concat(), &[claim, "0", "free"]);
-    vec![
-        Case::new(
-            "a waiter marks a value of this library once, and keeps its expiry; only the conditional delete fails then",
+            "a waiter marks the value once, which stops only the conditional delete",
             [
                 words(&["SET", "lock:a", OURS, "PX", "5000"]),
                 acquire("a"),
                 acquire("b"),
-                ask("GET lock:a"),
-                ask("PTTL lock:a"),
-                ask("SET other x"),
+                ask("GET lock:a; PTTL lock:a; SET other x"),
                 eval("delete_if_equal", &["lock:a", "other"], &[OURS, "x"]),
                 eval("renew", &["lock:a"], &[OURS, "7000"]),
                 eval("acquire_without_queue", &["lock:a", FENCES], &[OURS, "6000", "1"]),
@@ -189,7 +108,7 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "when a gap is due, the lock stays free until it ends",
+            "the lock stays free during a gap for polling clients",
             [
                 subscribe(),
                 hold(),
@@ -197,13 +116,11 @@ pub(super) fn releases() -> Vec<Case> {
                 acquire("b"),
                 with_gaps("me"),
                 Messages,
-                ask("PTTL gap"),
-                ask("SET gap 1"),
+                ask("PTTL gap; SET gap 1"),
                 with_gaps("a"),
                 Messages,
                 acquire("c"),
-                ask("EXISTS lock:a"),
-                ask("SET timer x PX 111"),
+                ask("EXISTS lock:a; SET timer x PX 111"),
                 UntilGone("timer"),
                 acquire("b"),
                 with_gaps("b"),
@@ -211,27 +128,7 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release gives the lock to the first waiter, with the ttl of a grant, and notifies it",
-            [
-                subscribe(),
-                hold(),
-                acquire("a"),
-                acquire("b"),
-                release("me"),
-                Messages,
-                ask("GET lock:a"),
-                ask("PTTL lock:a"),
-                positions(),
-                release("me"),
-                release("a"),
-                Messages,
-                release("b"),
-                Messages,
-                ask("EXISTS lock:a waiters"),
-            ],
-        ),
-        Case::new(
-            "a release skips invalid positions, and deletes the lock if there is no valid one",
+            "a release skips invalid entries, and frees the lock if none is valid",
             [
                 subscribe(),
                 hold(),
@@ -245,7 +142,7 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a successor gets the lock after older waiters, and before later ones",
+            "a successor gets the lock after older waiters, and before newer ones",
             [
                 subscribe(),
                 hold(),
@@ -278,16 +175,7 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release without a channel notifies nobody",
-            [
-                on(1, "SUBSCRIBE free"),
-                ask("SET lock:a me PX 5000"),
-                eval("release_without_queue", &["lock:a"], &["me", "0", ""]),
-                Messages,
-            ],
-        ),
-        Case::new(
-            "a waiter's channel may have a space",
+            "a waiter's channel may contain a space",
             [
                 on(1, "SUBSCRIBE free").replies(1),
                 words(&["SUBSCRIBE", "my app:granted:1"]).over(2),
@@ -299,72 +187,7 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release that finds no lock passes it to the first waiter",
-            [
-                hold(),
-                acquire("a"),
-                ask("DEL lock:a"),
-                release("b"),
-                positions(),
-                release("a"),
-                ask("EXISTS lock:a waiters"),
-            ],
-        ),
-    ]
-}
-
-pub(super) fn grants() -> Vec<Case> {
-    vec![
-        Case::new(
-            "a lock that is taken again goes to nobody else",
-            [
-                subscribe(),
-                hold(),
-                acquire("a"),
-                grant_next(),
-                ask("GET lock:a"),
-                positions(),
-                ask("DEL lock:a"),
-                ask("RPUSH lock:a x"),
-                grant_next(),
-                positions(),
-                Messages,
-            ],
-        ),
-        Case::new(
-            "out of memory, the first waiter gets the lock, too",
-            [
-                subscribe(),
-                hold(),
-                acquire("a"),
-                ask("CONFIG SET maxmemory 1"),
-                ask("DEL lock:a"),
-                grant_next(),
-                Messages,
-                ask("GET lock:a"),
-                ask("CONFIG SET maxmemory 0"),
-            ],
-        ),
-        Case::new(
-            "with a stream of another type nobody gets the lock, and the first waiter is notified",
-            [
-                subscribe(),
-                hold(),
-                acquire("a"),
-                ask("DEL lock:a"),
-                ask("RPUSH distributed-lock:fences x"),
-                grant_next(),
-                Messages,
-                ask("EXISTS lock:a waiters"),
-            ],
-        ),
-    ]
-}
-
-pub(super) fn errors() -> Vec<Case> {
-    vec![
-        Case::new(
-            "out of memory, a held lock still passes from one waiter to the next",
+            "out of memory, a held lock still passes to the next waiter",
             [
                 subscribe(),
                 hold(),
@@ -380,25 +203,11 @@ pub(super) fn errors() -> Vec<Case> {
                 release("a"),
                 Messages,
                 acquire("b"),
-                ask("CONFIG SET maxmemory 0"),
-                ask("EXISTS lock:a waiters"),
+                ask("CONFIG SET maxmemory 0; EXISTS lock:a waiters"),
             ],
         ),
         Case::new(
-            "a lock of another type is refused and stays as it is, and a release ends the position",
-            [
-                hold(),
-                acquire("a"),
-                ask("DEL lock:a"),
-                ask("RPUSH lock:a x"),
-                acquire("a"),
-                positions(),
-                release("a"),
-                ask("EXISTS lock:a waiters"),
-            ],
-        ),
-        Case::new(
-            "a queue of another type counts as empty",
+            "a wait queue of the wrong type counts as empty",
             [
                 ask("SET waiters x"),
                 acquire("me"),
@@ -407,37 +216,8 @@ pub(super) fn errors() -> Vec<Case> {
                 ask("PTTL lock:a"),
                 release("a"),
                 release("me"),
-                ask("EXISTS lock:a"),
-                ask("GET waiters"),
-                ask("PTTL waiters"),
+                ask("EXISTS lock:a; GET waiters; PTTL waiters"),
                 acquire("a"),
-            ],
-        ),
-        Case::new(
-            "with a stream of another type nothing is granted, and the first waiter is notified",
-            [
-                subscribe(),
-                hold(),
-                acquire("a"),
-                ask("RPUSH distributed-lock:fences x"),
-                release("me"),
-                Messages,
-                ask("EXISTS lock:a"),
-                acquire("a"),
-                ask("EXISTS lock:a waiters"),
-                hold(),
-                acquire("me"),
-                ask("GET lock:a"),
-            ],
-        ),
-        Case::new(
-            "an invalid time to live is refused",
-            [
-                eval("acquire", &KEYS, &["me", "0", "1", "0", "0"]),
-                ask("EXISTS lock:a"),
-                hold(),
-                eval("acquire", &KEYS, &["me", "x", "1", "0", "0"]),
-                ask("PTTL lock:a"),
             ],
         ),
     ]

@@ -1,0 +1,405 @@
+//! The scripts for locks with several holders, and for claims that want several locks.
+
+use super::Step::{Messages, UntilGone};
+use super::{As, Case, Step, ask, eval, on};
+
+const FENCES: &str = "distributed-lock:fences";
+const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
+const BOTH: [&str; 7] = [
+    "lock:a",
+    "waiters",
+    "holders",
+    "lock:b",
+    "waiters:b",
+    "holders:b",
+    FENCES,
+];
+
+/// A claim that wants the lock alone.
+fn alone(token: &str) -> String {
+    format!("{token} m\tf\t5")
+}
+
+/// A claim that shares the lock. The time of its request depends on its token, so that one of
+/// several holders is the oldest.
+fn shared(token: &str) -> String {
+    shared_since(token, time_of(token))
+}
+
+fn time_of(token: &str) -> u64 {
+    token.bytes().next().map_or(0, u64::from)
+}
+
+fn shared_since(token: &str, since: u64) -> String {
+    format!("{token} m\tf\t{since}\tshared")
+}
+
+/// A claim that allows so many holders.
+fn permits(token: &str, count: u64) -> String {
+    format!("{token} m\tf\t{}\t{count}", time_of(token))
+}
+
+/// The first request of a claim, with a ttl of 8 s. If it must wait, its queue position is valid
+/// for 9 s.
+fn acquire(claim: &str) -> Step {
+    acquire_for(claim, "8000")
+}
+
+fn acquire_for(claim: &str, ttl: &str) -> Step {
+    request(&KEYS, claim, ttl, "9000", "1")
+}
+
+/// A later request of a claim that waits.
+fn acquire_again(claim: &str) -> Step {
+    request(&KEYS, claim, "8000", "9000", "2")
+}
+
+/// A request of a claim that does not wait.
+fn try_acquire(claim: &str) -> Step {
+    request(&KEYS, claim, "8000", "0", "1")
+}
+
+/// A request for both locks.
+fn acquire_both(claim: &str, number: &str) -> Step {
+    request(&BOTH, claim, "8000", "9000", number)
+}
+
+/// A request of a claim that has just begun to wait.
+fn request(keys: &[&str], claim: &str, ttl: &str, valid_for: &str, number: &str) -> Step {
+    request_after(keys, claim, [ttl, valid_for, number, "0"])
+}
+
+/// `numbers`: the ttl, how long a queue position is valid, the number of the request, and for how
+/// many ms the claim has waited.
+fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
+    let [ttl, valid_for, number, waited] = numbers;
+    let waited = format!("{waited}000");
+    let mut arguments = vec![claim, ttl, "1", &waited, "0"];
+    if valid_for != "0" {
+        arguments.extend(["", "1", "0", valid_for, "0", "0", "2", number, "a:granted:1"]);
+    }
+    eval("acquire", keys, &arguments)
+}
+
+/// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.
+fn acquire_alone(token: &str) -> Step {
+    let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
+    eval(
+        "acquire",
+        &KEYS,
+        &[&[&*alone(token), "8000", "1", "0", "0"], &position[..]].concat(),
+    )
+}
+
+fn release(claim: &str) -> Step {
+    release_after(claim, "0")
+}
+
+/// The claim stays among the holders for so many ms.
+fn release_after(claim: &str, remaining: &str) -> Step {
+    eval("release", &KEYS, &[claim, remaining, "free"])
+}
+
+fn release_alone(token: &str) -> Step {
+    eval("release", &KEYS, &[&alone(token), "0", "free"])
+}
+
+fn renew(claims: &[&str], ttls: &[&str]) -> Step {
+    let keys: Vec<_> = claims.iter().flat_map(|_| ["lock:a", "holders"]).collect();
+    eval("renew_holders", &keys, &[claims, ttls].concat())
+}
+
+fn inspect() -> Step {
+    eval("inspect", &["lock:a", "waiters", "holders"], &["100"])
+}
+
+/// The holders. Several requests of one millisecond have no order.
+fn holders() -> Step {
+    ask("ZRANGE holders 0 -1").compared(As::AnyOrder)
+}
+
+/// The queue, without the times until which its positions are valid.
+fn positions() -> Step {
+    ask("ZRANGE waiters 0 -1").compared(As::WithoutTimes)
+}
+
+fn subscribe() -> Step {
+    on(1, "SUBSCRIBE a:granted:1 free").replies(2)
+}
+
+/// Waits for 30 ms.
+fn pause() -> [Step; 2] {
+    [ask("SET timer x PX 30"), UntilGone("timer")]
+}
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(
+            "an expired holder frees its permit, and has lost the lock",
+            [acquire_for(&permits("a", 2), "20"), acquire(&permits("b", 2))]
+                .into_iter()
+                .chain(pause())
+                .chain([
+                    inspect(),
+                    renew(&[&permits("a", 2), &permits("b", 2)], &["8000", "8000"]),
+                    acquire(&permits("c", 2)),
+                    holders(),
+                    release(&permits("a", 2)),
+                    try_acquire(&permits("a", 2)),
+                    ask("PTTL lock:a"),
+                ]),
+        ),
+        Case::new(
+            "an inspection returns the first holder, or else the oldest, and their number",
+            [
+                acquire(&shared_since("a", 50)),
+                inspect(),
+                acquire(&shared_since("b", 7)),
+                acquire(&shared_since("c", 60)),
+                acquire_alone("x"),
+                inspect(),
+                eval("inspect", &["lock:a", "waiters"], &["100"]),
+                eval("inspect", &["lock:a", "waiters", "holders"], &["9"]),
+                release(&shared_since("a", 50)),
+                inspect(),
+            ],
+        ),
+        Case::new(
+            "a release can keep a permit for a time, which a later release can change",
+            [
+                subscribe(),
+                acquire(&permits("a", 2)),
+                acquire_for(&permits("b", 2), "1000"),
+                release_after(&permits("a", 2), "3000"),
+                Messages,
+                ask("PTTL lock:a"),
+                holders(),
+                // A permit is free when `b` ends.
+                try_acquire(&permits("c", 2)),
+                release_after(&permits("a", 2), "5000"),
+                Messages,
+                ask("PTTL lock:a; PTTL holders"),
+                release(&permits("a", 2)),
+                Messages,
+                ask("PTTL lock:a"),
+                release_after(&permits("b", 2), "2000"),
+                Messages,
+                ask("PTTL lock:a"),
+            ],
+        ),
+        Case::new(
+            "a renewal never creates a key, and reports why it failed",
+            [
+                renew(&[&shared("a")], &["5000"]),
+                ask("EXISTS lock:a holders"),
+                acquire(&shared("a")),
+                ask("DEL lock:a"),
+                renew(&[&shared("a")], &["5000"]),
+                ask("EXISTS lock:a"),
+                acquire_alone("x"),
+                renew(&[&shared("a")], &["5000"]),
+                ask("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
+                renew(&[&shared("a")], &["5000"]),
+                ask("PTTL lock:a"),
+            ],
+        ),
+        Case::new(
+            "holders from before a forced release do not count",
+            [
+                acquire(&shared("a")),
+                acquire(&shared("b")),
+                ask("DEL lock:a"),
+                acquire(&permits("c", 2)),
+                holders(),
+                renew(&[&shared("a"), &permits("c", 2)], &["5000", "5000"]),
+                release(&shared("b")),
+                holders(),
+                ask("DEL lock:a"),
+                acquire_alone("x"),
+                release(&permits("c", 2)),
+                ask("EXISTS lock:a holders"),
+                inspect(),
+                acquire(&shared("d")),
+                release_alone("x"),
+                acquire_again(&shared("d")),
+                holders(),
+            ],
+        ),
+        Case::new(
+            "a waiter that takes an expired lock notifies compatible waiters behind it",
+            [
+                subscribe(),
+                ask("SET lock:a me PX 30"),
+                acquire(&permits("a", 2)),
+                acquire(&permits("b", 2)),
+                acquire(&permits("c", 2)),
+                UntilGone("lock:a"),
+                acquire_again(&permits("a", 2)),
+                Messages,
+                acquire_again(&permits("b", 2)),
+                Messages,
+            ],
+        ),
+        Case::new(
+            "a release notifies as many waiters as there are free permits",
+            [
+                subscribe(),
+                acquire(&permits("a", 2)),
+                acquire(&permits("b", 2)),
+                acquire(&permits("c", 2)),
+                acquire(&permits("d", 2)),
+                release(&permits("a", 2)),
+                Messages,
+                release(&permits("b", 2)),
+                Messages,
+                ask("GET lock:a; EXISTS holders"),
+                Messages,
+            ],
+        ),
+        Case::new(
+            "a cancelled waiter leaves the queue, and notifies the waiters behind it",
+            [
+                subscribe(),
+                acquire(&shared("a")),
+                acquire(&permits("b", 2)),
+                acquire(&shared("c")),
+                release(&permits("b", 2)),
+                Messages,
+                positions(),
+                ask("DEL lock:a"),
+                acquire(&permits("b", 2)),
+                release(&shared("c")),
+                Messages,
+                positions(),
+                release(&permits("b", 2)),
+                Messages,
+                ask("EXISTS lock:a waiters"),
+            ],
+        ),
+        Case::new(
+            "a cancelled waiter leaves an exclusive lock unchanged",
+            [
+                subscribe(),
+                acquire_alone("x"),
+                acquire(&shared("a")),
+                acquire(&shared("b")),
+                release(&shared("a")),
+                release(&shared("a")),
+                positions(),
+                ask("PTTL lock:a"),
+                Messages,
+            ],
+        ),
+        Case::new(
+            "a claim for two locks stays queued at each lock that has refused it",
+            [
+                subscribe(),
+                ask("SET lock:b you PX 5000"),
+                acquire_both(&alone("a"), "1"),
+                ask("EXISTS lock:a waiters"),
+                ask("ZRANGE waiters:b 0 -1").compared(As::WithoutTimes),
+                ask("SET lock:a you PX 3000; DEL lock:b"),
+                acquire_both(&alone("a"), "2"),
+                Messages,
+                positions(),
+                ask("GET lock:b"),
+                eval("release", &KEYS, &["you", "0", "free"]),
+                Messages,
+                ask("GET lock:a"),
+                acquire_alone("x"),
+                acquire_both(&alone("a"), "3"),
+                ask("MGET lock:a lock:b"),
+                positions(),
+            ],
+        ),
+        Case::new(
+            "a reader outside the queue passes a writer only if it has waited longer",
+            [
+                acquire(&shared("a")),
+                acquire_alone("x"),
+                request_after(&KEYS, &shared("b"), ["8000", "0", "1", "500"]),
+                request_after(&KEYS, &shared("c"), ["8000", "0", "1", "0"]),
+                positions(),
+            ],
+        ),
+        Case::new(
+            "a claim can join the holders of one lock, and be the first of another",
+            [
+                acquire(&shared("a")),
+                acquire_both(&shared("b"), "1"),
+                ask("MGET lock:a lock:b"),
+                holders(),
+                ask("ZRANGE holders:b 0 -1; PTTL holders:b"),
+                acquire_both(&alone("c"), "1"),
+                acquire_both(&permits("d", 3), "1"),
+            ],
+        ),
+        Case::new(
+            "out of memory, a free lock is refused, but holders can renew and release",
+            [
+                acquire_for(&shared("a"), "5000"),
+                acquire_for(&shared("b"), "5000"),
+                ask("CONFIG SET maxmemory 1"),
+                acquire_both(&alone("x"), "1"),
+                renew(&[&shared("a")], &["7000"]),
+                ask("PTTL lock:a"),
+                release_after(&shared("b"), "8000"),
+                ask("PTTL lock:a"),
+                release(&shared("b")),
+                ask("PTTL lock:a"),
+                release(&shared("a")),
+                ask("EXISTS lock:a holders"),
+                acquire(&shared("c")),
+                acquire_both(&alone("x"), "1"),
+                ask("CONFIG SET maxmemory 0; EXISTS lock:a lock:b holders waiters"),
+            ],
+        ),
+        Case::new(
+            "out of memory, a lock stays reserved for its first waiter",
+            [
+                subscribe(),
+                acquire_alone("x"),
+                acquire(&shared("a")),
+                ask("CONFIG SET maxmemory 1"),
+                release_alone("x"),
+                Messages,
+                positions(),
+                ask("GET lock:a; PTTL waiters"),
+                acquire_again(&shared("a")),
+                ask("CONFIG SET maxmemory 0"),
+                acquire_again(&shared("a")),
+                ask("CONFIG SET maxmemory 1"),
+                acquire(&shared("b")),
+                ask("CONFIG SET maxmemory 0"),
+                holders(),
+            ],
+        ),
+        Case::new(
+            "a lock of the wrong type is refused and unchanged",
+            [
+                ask("RPUSH lock:b x"),
+                acquire_both(&shared("a"), "1"),
+                ask("EXISTS lock:a holders; RPUSH lock:a x"),
+                acquire(&shared("a")),
+                release(&shared("a")),
+                inspect(),
+                ask("LRANGE lock:a 0 -1"),
+            ],
+        ),
+        Case::new(
+            "a holder set of the wrong type is replaced only while the lock is free",
+            [
+                ask("SET holders x"),
+                acquire(&shared("a")),
+                holders(),
+                ask("SET holders x"),
+                acquire(&shared("b")),
+                release(&shared("a")),
+                renew(&[&shared("a")], &["5000"]),
+                inspect(),
+                acquire_alone("x"),
+                ask("GET holders"),
+            ],
+        ),
+    ]
+}
