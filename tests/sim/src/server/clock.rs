@@ -22,14 +22,4 @@ impl ServerClock {
         let at = i64::try_from(at.as_micros()).unwrap_or(i64::MAX);
         EPOCH + at + at / 1_000 * self.faster / 1_000 + self.ahead
     }
-
-    /// The same clock with another rate from the true time `at` on. It does not jump then.
-    #[must_use]
-    pub fn with_rate(self, faster: i64, at: Duration) -> Self {
-        let next = Self { faster, ..self };
-        Self {
-            ahead: self.ahead + self.micros(at) - next.micros(at),
-            ..next
-        }
-    }
 }

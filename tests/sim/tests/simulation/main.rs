@@ -9,10 +9,7 @@
 
 mod bursts;
 mod conformance;
-mod holders;
-mod judge;
-mod late;
-mod requests;
+mod observer;
 mod script_bugs;
 mod seeds;
 mod server;

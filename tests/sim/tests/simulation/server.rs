@@ -16,16 +16,6 @@ fn a_hundredth_faster_is_ten_milliseconds_in_a_second() {
 }
 
 #[test]
-fn another_rate_begins_without_a_jump() {
-    let at = Duration::from_secs(7);
-    let clock = ServerClock {
-        faster: 10_000,
-        ahead: 5,
-    };
-    assert_eq!(clock.micros(at), clock.with_rate(-3_000, at).micros(at));
-}
-
-#[test]
 fn a_command_is_read_when_all_of_it_is_there() {
     let whole = command(&["SET", "a", "1\r\n2"]);
     for cut in 0..whole.len() {

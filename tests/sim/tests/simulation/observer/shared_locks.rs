@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use lock_runtime::{LockGuard, LockManager};
 use lock_sim::observer::{HoldId, Mode, Observer};
-use lock_sim::server::resp::Reply;
+
 use lock_sim::server::{Server, ServerClock, SessionId};
+
+use super::{assert_violations, guard, start};
 
 const LOCK: &str = "lock:k0";
 const OTHER_LOCK: &str = "lock:k1";
@@ -23,10 +25,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut server = Server::new("s1", ServerClock::default());
-        server.start(Duration::ZERO);
-        let (outbox, _replies) = tokio::sync::mpsc::unbounded_channel();
-        let session = server.connect(outbox);
+        let (server, session) = start(ServerClock::default());
         Self {
             server,
             session,
@@ -34,9 +33,9 @@ impl World {
         }
     }
 
-    fn send(&mut self, command: &[&str]) -> Reply {
+    fn send(&mut self, command: &[&str]) {
         let command: Vec<_> = command.iter().map(|word| word.as_bytes().to_vec()).collect();
-        self.server.execute(self.session, &command, NOW)
+        self.server.execute(self.session, &command, NOW);
     }
 
     /// The server has granted these locks, and the process of the machine has got the lease.
@@ -66,7 +65,7 @@ impl World {
         let mut world = Self::new();
         for (machine, mode) in modes.iter().enumerate() {
             world.store(machine, *mode, LATER);
-            world.hold(machine, &lease().await, *mode, &[LOCK]);
+            world.hold(machine, &guard().await, *mode, &[LOCK]);
         }
         world.compare();
         world
@@ -74,13 +73,6 @@ impl World {
 
     fn compare(&mut self) {
         self.observer.compare(&[&self.server], NOW);
-    }
-
-    /// Asserts that the observer has found these violations, each named by a part of its text.
-    fn assert_wrong(&self, parts: &[&str]) {
-        let found = &self.observer.violations;
-        let are_right = found.len() == parts.len() && found.iter().zip(parts).all(|(text, part)| text.contains(part));
-        assert!(are_right, "{found:#?}");
     }
 }
 
@@ -98,11 +90,6 @@ fn reserved(mode: Mode) -> String {
     format!("{}\t-next", value(0, mode))
 }
 
-/// A lease whose fencing token is larger than those before.
-async fn lease() -> LockGuard {
-    LockManager::in_memory().lock("k0").acquire().await.unwrap()
-}
-
 #[tokio::test]
 async fn claims_that_can_share_a_lock_may_hold_it_together() {
     for modes in [
@@ -112,7 +99,7 @@ async fn claims_that_can_share_a_lock_may_hold_it_together() {
         &[Mode::Permits(2), Mode::Permits(2), Mode::Permits(3)],
     ] {
         let world = World::share(modes).await;
-        world.assert_wrong(&[]);
+        assert_violations(&world.observer, &[]);
         assert_eq!(world.observer.tally.joined, modes.len() as u64 - 1);
     }
 }
@@ -123,7 +110,7 @@ async fn one_holder_too_many_is_wrong() {
         [Mode::Permits(2); 3],
         [Mode::Permits(3), Mode::Permits(3), Mode::Permits(2)],
     ] {
-        World::share(&modes).await.assert_wrong(&["too many holders"]);
+        assert_violations(&World::share(&modes).await.observer, &["too many holders"]);
     }
 }
 
@@ -131,32 +118,35 @@ async fn one_holder_too_many_is_wrong() {
 async fn holders_that_exclude_each_other_are_wrong() {
     let mut world = World::new();
     world.send(&["SET", LOCK, &value(0, Mode::Alone), "PX", "5000"]);
-    world.hold(0, &lease().await, Mode::Alone, &[LOCK]);
-    world.hold(1, &lease().await, Mode::Shared, &[LOCK]);
-    world.assert_wrong(&["two holders at once"]);
+    world.hold(0, &guard().await, Mode::Alone, &[LOCK]);
+    world.hold(1, &guard().await, Mode::Shared, &[LOCK]);
+    assert_violations(&world.observer, &["two holders at once"]);
     world.compare();
-    world.assert_wrong(&[
-        "two holders at once",
-        "two holders at once",
-        "a valid lease is not stored",
-    ]);
+    assert_violations(
+        &world.observer,
+        &[
+            "two holders at once",
+            "two holders at once",
+            "a valid lease is not stored",
+        ],
+    );
 
     let world = World::share(&[Mode::Shared, Mode::Permits(9)]).await;
-    world.assert_wrong(&["two holders at once"; 2]);
+    assert_violations(&world.observer, &["two holders at once"; 2]);
 }
 
 #[tokio::test]
 async fn fences_grow_between_claims_that_exclude_each_other() {
-    let (first, second, third) = (lease().await, lease().await, lease().await);
+    let (first, second, third) = (guard().await, guard().await, guard().await);
     let mut world = World::new();
     // Two that share the lock may have their fencing tokens in any order.
     for (machine, guard) in [(0, &third), (1, &first)] {
         let id = world.hold(machine, guard, Mode::Shared, &[LOCK]);
         world.observer.ended(id, || NOW);
     }
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
     world.hold(2, &second, Mode::Alone, &[LOCK]);
-    world.assert_wrong(&["fences do not grow"]);
+    assert_violations(&world.observer, &["fences do not grow"]);
 }
 
 #[tokio::test]
@@ -164,10 +154,10 @@ async fn a_holder_whose_time_is_over_on_the_server_is_not_stored() {
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.store(1, Mode::Shared, "1000");
-    world.hold(0, &lease().await, Mode::Shared, &[LOCK]);
-    world.hold(1, &lease().await, Mode::Shared, &[LOCK]);
+    world.hold(0, &guard().await, Mode::Shared, &[LOCK]);
+    world.hold(1, &guard().await, Mode::Shared, &[LOCK]);
     world.compare();
-    world.assert_wrong(&["hold 1 of `k0` is valid"]);
+    assert_violations(&world.observer, &["hold 1 of `k0` is valid"]);
 }
 
 #[tokio::test]
@@ -183,12 +173,12 @@ async fn a_lease_on_several_locks_must_have_each_of_them() {
         }
         world.hold(0, &guard, Mode::Alone, &[LOCK, OTHER_LOCK]);
         world.compare();
-        world.assert_wrong(wrong);
+        assert_violations(&world.observer, wrong);
     }
     let guard = LockManager::in_memory().lock_all(["k0", "k1"]).acquire().await.unwrap();
     let mut world = World::new();
     world.hold(0, &guard, Mode::Alone, &[LOCK]);
-    world.assert_wrong(&["not granted by enough servers"]);
+    assert_violations(&world.observer, &["not granted by enough servers"]);
 }
 
 #[tokio::test]
@@ -196,9 +186,9 @@ async fn a_reserved_lock_is_no_hold() {
     for mode in [Mode::Alone, Mode::Shared] {
         let mut world = World::new();
         world.send(&["SET", LOCK, &reserved(mode), "PX", "200"]);
-        world.hold(0, &lease().await, mode, &[LOCK]);
+        world.hold(0, &guard().await, mode, &[LOCK]);
         world.compare();
-        world.assert_wrong(&["a valid lease is not stored"]);
+        assert_violations(&world.observer, &["a valid lease is not stored"]);
     }
 }
 
@@ -214,7 +204,7 @@ fn a_reserved_lock_may_be_left_for_a_moment() {
             let servers = [&world.server];
             world.observer.no_lock_forever(&servers, Duration::from_secs(5), NOW);
             world.observer.nothing_left(&servers, Duration::ZERO, NOW);
-            world.assert_wrong(wrong);
+            assert_violations(&world.observer, wrong);
         }
     }
 }
@@ -225,20 +215,20 @@ fn holders_must_have_a_time_to_live_and_must_not_be_left() {
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.observer.no_lock_forever(&[&world.server], second, NOW);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
     world.send(&["DEL", HOLDERS]);
     world.send(&["ZADD", HOLDERS, LATER, &value(0, Mode::Shared)]);
     world.observer.no_lock_forever(&[&world.server], second, NOW);
-    world.assert_wrong(&["holders:{0}:k0` on s1 lives for None"]);
+    assert_violations(&world.observer, &["holders:{0}:k0` on s1 lives for None"]);
 
     // The lock is left, and its holders belong to it.
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.observer.nothing_left(&[&world.server], Duration::ZERO, NOW);
-    world.assert_wrong(&["`lock:k0` is left"]);
+    assert_violations(&world.observer, &["`lock:k0` is left"]);
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.send(&["DEL", LOCK]);
     world.observer.nothing_left(&[&world.server], Duration::ZERO, NOW);
-    world.assert_wrong(&["holders:{0}:k0` is left"]);
+    assert_violations(&world.observer, &["holders:{0}:k0` is left"]);
 }

@@ -2,35 +2,14 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager};
 use lock_sim::observer::{Mode, Observer};
-use lock_sim::server::resp::Reply;
-use lock_sim::server::{Server, ServerClock};
+
+use super::{guard, ms, server_with};
 
 const LOCK: &[u8] = b"lock:k0";
 /// Two attempts of one process.
 const OLD: &[u8] = b"old m0";
 const NEW: &[u8] = b"new m0";
-
-const fn ms(count: u64) -> Duration {
-    Duration::from_millis(count)
-}
-
-/// A server that has given the lock to a claim.
-fn server(claim: &[u8]) -> Server {
-    stored(LOCK, claim)
-}
-
-/// A server with one value.
-fn stored(key: &[u8], value: &[u8]) -> Server {
-    let mut server = Server::new("s", ServerClock::default());
-    server.start(Duration::ZERO);
-    let (outbox, _replies) = tokio::sync::mpsc::unbounded_channel();
-    let session = server.connect(outbox);
-    let set = [b"SET".as_slice(), key, value, b"PX", b"60000"].map(<[u8]>::to_vec);
-    assert_eq!(server.execute(session, &set, Duration::ZERO), Reply::OK);
-    server
-}
 
 /// A vote for a claim. `fence`: the value that the server has counted.
 fn vote(observer: &mut Observer, server: usize, claim: &[u8], fence: u64, at: Duration) {
@@ -40,11 +19,11 @@ fn vote(observer: &mut Observer, server: usize, claim: &[u8], fence: u64, at: Du
 /// The violations of a run with one hold and three servers, of which two have stored `claim`.
 /// `tell` reports the votes.
 async fn wrong(claim: &[u8], tell: impl FnOnce(&mut Observer, u64)) -> Vec<String> {
-    let guard: LockGuard = LockManager::in_memory().lock("k0").acquire().await.unwrap();
+    let guard = guard().await;
     let mut observer = Observer::new(3, false, false);
     tell(&mut observer, guard.fence().get());
     observer.granted(0, guard.lease(), Mode::Alone, ms(20), ms(40));
-    let servers = [server(claim), server(claim), server(b"somebody else")];
+    let servers = [claim, claim, b"another claim"].map(|value| server_with(LOCK, value));
     observer.compare(&servers.each_ref(), ms(41));
     observer.violations
 }
@@ -85,7 +64,7 @@ async fn the_claim_whose_votes_lead_to_the_fence_is_the_hold() {
 
 #[tokio::test]
 async fn a_fence_that_no_majority_knows_is_wrong() {
-    let guard: LockGuard = LockManager::in_memory().lock("k0").acquire().await.unwrap();
+    let guard = guard().await;
     let fence = guard.fence().get();
     for (counters, count) in [
         ([fence, fence + 1, 0], 0),
@@ -97,7 +76,8 @@ async fn a_fence_that_no_majority_knows_is_wrong() {
             vote(&mut observer, server, NEW, fence - 1, ms(22));
         }
         observer.granted(0, guard.lease(), Mode::Alone, ms(20), ms(40));
-        let servers = counters.map(|counter| stored(b"lock:distributed-lock:fence", counter.to_string().as_bytes()));
+        let servers =
+            counters.map(|counter| server_with(b"lock:distributed-lock:fence", counter.to_string().as_bytes()));
         observer.count_fences(&servers.each_ref(), ms(41));
         // Once for each hold.
         observer.count_fences(&servers.each_ref(), ms(43));

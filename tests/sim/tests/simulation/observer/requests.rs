@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use lock_runtime::{LockGuard, LockManager};
+use lock_runtime::LockGuard;
 use lock_sim::conformance::library_script;
 use lock_sim::observer::{Mode, Observer};
 use lock_sim::server::resp::Reply;
 use lock_sim::server::{Server, ServerClock, SessionId, Version};
+
+use super::{assert_violations, guard, start};
 
 const LOCK: &str = "lock:k0";
 const FENCES: &str = "lock:distributed-lock:fences";
@@ -36,13 +38,9 @@ impl World {
             faster: 0,
             ahead: -1_000_000_000_000_000,
         };
-        let mut server = Server::new("s1", clock);
+        let (mut server, session) = start(clock);
         server.version = version;
-        server.start(Duration::ZERO);
-        let sessions = [0, 1].map(|_| {
-            let (outbox, _replies) = tokio::sync::mpsc::unbounded_channel();
-            server.connect(outbox)
-        });
+        let sessions = [session, server.connect(tokio::sync::mpsc::unbounded_channel().0)];
         Self {
             server,
             sessions,
@@ -104,13 +102,6 @@ impl World {
         self.observer.count_fences(&[&self.server], self.now);
         id
     }
-
-    /// Asserts that the observer has found these violations, each named by a part of its text.
-    fn assert_wrong(&self, parts: &[&str]) {
-        let found = &self.observer.violations;
-        let are_right = found.len() == parts.len() && found.iter().zip(parts).all(|(text, part)| text.contains(part));
-        assert!(are_right, "{found:#?}");
-    }
 }
 
 fn xadd<'a>(stream: &'a str, id: &'a str) -> [&'a str; 8] {
@@ -121,7 +112,7 @@ fn xadd<'a>(stream: &'a str, id: &'a str) -> [&'a str; 8] {
 /// have the same time.
 async fn lease() -> (LockGuard, u64) {
     loop {
-        let guard = LockManager::in_memory().lock("k0").acquire().await.unwrap();
+        let guard = guard().await;
         let fence = guard.fence().get();
         if (10..990).contains(&(fence % 1_000)) {
             return (guard, fence);
@@ -139,7 +130,7 @@ async fn a_set_that_returns_nil_and_the_next_xadd_are_a_grant() {
     let mut world = World::new();
     world.acquire(MINE, fence);
     world.hold(0, &guard);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
 }
 
 #[tokio::test]
@@ -152,7 +143,7 @@ async fn a_set_that_returns_a_value_is_no_grant() {
         assert_eq!(world.take(MINE), Reply::bulk(holder));
         world.make_fence();
         world.hold(0, &guard);
-        world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+        assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
     }
 }
 
@@ -166,21 +157,21 @@ async fn only_a_later_entry_of_the_same_session_makes_the_fence() {
     world.send(&["PTTL", LOCK]);
     world.make_fence();
     world.hold(0, &guard);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
 
     let mut world = World::new();
     world.prepare_fence(fence);
     world.make_fence();
     world.take(MINE);
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 
     let mut world = World::new();
     world.prepare_fence(fence);
     world.take(MINE);
     world.send_over(world.sessions[1], &xadd(FENCES, "*"));
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 
     // Commands of another session may come between the two.
     let mut world = World::new();
@@ -188,7 +179,7 @@ async fn only_a_later_entry_of_the_same_session_makes_the_fence() {
     world.prepare_fence(fence);
     world.make_fence();
     world.hold(0, &guard);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
 }
 
 #[tokio::test]
@@ -197,12 +188,12 @@ async fn a_hold_must_have_the_fence_of_its_own_xadd() {
     let mut world = World::new();
     world.acquire(MINE, fence + 1);
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 
     let mut world = World::new();
     world.acquire(MINE, fence - 1);
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
 }
 
 #[tokio::test]
@@ -216,7 +207,7 @@ async fn an_id_with_four_digits_after_the_time_is_no_fence() {
     // the same.
     assert_eq!(world.make_fence(), Reply::bulk(format!("{ms}-{number}")));
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
 }
 
 #[tokio::test]
@@ -227,7 +218,7 @@ async fn a_fence_of_another_stream_is_not_counted() {
     let id = format!("{}-{}", fence / 1_000, fence % 1_000);
     world.send(&xadd("lock:distributed-lock:others", &id));
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_COUNTED]);
+    assert_violations(&world.observer, &[NOT_COUNTED]);
 }
 
 #[tokio::test]
@@ -242,7 +233,7 @@ async fn a_claim_that_got_no_fence_may_get_one_by_a_script() {
         world.prepare_fence(fence);
         world.send_script(script, 2, arguments);
         world.hold(0, &guard);
-        world.assert_wrong(&[]);
+        assert_violations(&world.observer, &[]);
     }
 }
 
@@ -255,7 +246,7 @@ async fn a_lease_is_handed_on_only_with_the_fences_of_its_grant() {
         world.prepare_fence(fence - 1);
         world.send_script("acquire_without_queue", 2, &[LOCK, FENCES, MINE, "5000", count]);
         world.hold(0, &guard);
-        world.assert_wrong(wrong);
+        assert_violations(&world.observer, wrong);
     }
 }
 
@@ -271,7 +262,7 @@ async fn two_holders_by_plain_commands_are_found() {
     world
         .observer
         .granted(1, second.lease(), Mode::Alone, world.now, world.now);
-    world.assert_wrong(&["two holders at once"]);
+    assert_violations(&world.observer, &["two holders at once"]);
 }
 
 #[tokio::test]
@@ -286,7 +277,7 @@ async fn fences_by_plain_commands_that_go_back_are_found() {
     world.send(&["DEL", FENCES]);
     world.acquire(THEIRS, low);
     world.hold(1, &first);
-    world.assert_wrong(&["fences do not grow"]);
+    assert_violations(&world.observer, &["fences do not grow"]);
 }
 
 #[tokio::test]
@@ -307,11 +298,14 @@ async fn a_released_claim_is_no_hold_any_more() {
         let reply = world.send(delete);
         assert_eq!(reply == Reply::Int(1), is_released, "{version}: {reply:?}");
         world.hold(0, &guard);
-        world.assert_wrong(if is_released {
-            &[NOT_GRANTED, NOT_STORED]
-        } else {
-            &["unknown command"]
-        });
+        assert_violations(
+            &world.observer,
+            if is_released {
+                &[NOT_GRANTED, NOT_STORED]
+            } else {
+                &["unknown command"]
+            },
+        );
     }
     let (guard, fence) = lease().await;
     let mut world = World::with(Version::REDIS_7_0);
@@ -321,7 +315,7 @@ async fn a_released_claim_is_no_hold_any_more() {
         Reply::Int(1)
     );
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 }
 
 #[tokio::test]
@@ -339,7 +333,7 @@ async fn a_release_grants_the_lock_to_a_waiter() {
     world.prepare_fence(fence);
     world.send_script("release", 4, &[&keys[..], &[THEIRS, "0", "free"]].concat());
     world.hold(0, &guard);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
 }
 
 #[test]
@@ -347,7 +341,7 @@ fn a_lock_that_was_taken_and_got_no_fence_must_not_be_left() {
     let mut world = World::new();
     world.take(MINE);
     world.observer.nothing_left(&[&world.server], Duration::ZERO, world.now);
-    world.assert_wrong(&["is left on s1"]);
+    assert_violations(&world.observer, &["is left on s1"]);
     assert_eq!(world.observer.tally.late, 0);
 }
 
@@ -359,7 +353,7 @@ fn a_lock_that_was_taken_after_the_last_release_of_a_shutdown_may_be_left() {
     world.send(&["DELIFEQ", LOCK, MINE]);
     world.take(MINE);
     world.observer.nothing_left(&[&world.server], Duration::ZERO, world.now);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
     assert_eq!(world.observer.tally.late, 1);
 }
 
@@ -372,20 +366,20 @@ fn what_belongs_to_waiters_must_have_a_time_to_live() {
     world
         .observer
         .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
-    world.assert_wrong(&[]);
+    assert_violations(&world.observer, &[]);
     world.send(&["SET", gap, "1"]);
     world.send(&["ZADD", QUEUE, "1", "x"]);
     world
         .observer
         .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
-    world.assert_wrong(&["gap", "waiters"]);
+    assert_violations(&world.observer, &["gap", "waiters"]);
 }
 
 #[test]
 fn an_unknown_command_or_a_lua_error_is_a_violation_even_if_the_script_goes_on() {
     let mut world = World::new();
     world.send(&["GEOPOS", "a"]);
-    world.assert_wrong(&["unknown command 'GEOPOS'"]);
+    assert_violations(&world.observer, &["unknown command 'GEOPOS'"]);
     for (script, wrong) in [
         ("redis.pcall('GEOPOS', 'a') return 1", "unknown command 'GEOPOS'"),
         ("redis.pcall('SET', 'a', 1, 'SOON') return 1", "set: ERR syntax error"),
@@ -398,7 +392,7 @@ fn an_unknown_command_or_a_lua_error_is_a_violation_even_if_the_script_goes_on()
     ] {
         let mut world = World::new();
         world.send(&["EVAL", script, "0"]);
-        world.assert_wrong(&[wrong]);
+        assert_violations(&world.observer, &[wrong]);
     }
 }
 
@@ -410,12 +404,12 @@ async fn a_claim_is_given_up_by_a_release_that_deletes_nothing() {
     world.send_script("release_without_queue", 1, &[LOCK, MINE, "0", ""]);
     world.acquire(MINE, fence);
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 
     // The lock stays taken for a while.
     let mut world = World::new();
     world.acquire(MINE, fence);
     world.send_script("release_without_queue", 1, &[LOCK, MINE, "1000", ""]);
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 }

@@ -1,0 +1,111 @@
+//! The observer allows a lock that is left by a request which arrived after the shutdown of its
+//! manager, and no other one.
+
+use std::time::Duration;
+
+use lock_sim::observer::{Mode, Observer};
+use lock_sim::plan::{Fault, Kind, Plan};
+use lock_sim::run::run_plan;
+
+use super::{guard, ms, server_with};
+use crate::seeds::SCALE;
+
+const LOCK: &[u8] = b"lock:k0";
+const CLAIM: &[u8] = b"token m0";
+/// The time at which the shutdown begins, and the time at which a request arrives after the last
+/// release of the shutdown.
+const BEGAN: Duration = Duration::from_secs(10);
+const ARRIVED: Duration = Duration::from_millis(11_700);
+/// The time at which the observer looks for locks that are left.
+const END: Duration = Duration::from_secs(12);
+
+/// Lets `tell` report the requests to an observer. Returns how many of the locks that are left it
+/// allows, and how many are violations.
+fn judged(tell: impl FnOnce(&mut Observer)) -> (u64, usize) {
+    let mut observer = Observer::new(1, false, false);
+    tell(&mut observer);
+    assert_eq!(observer.violations, Vec::<String>::new());
+    observer.nothing_left(&[&server_with(LOCK, CLAIM)], Duration::ZERO, END);
+    (observer.tally.late, observer.violations.len())
+}
+
+const ALLOWED: (u64, usize) = (1, 0);
+const WRONG: (u64, usize) = (0, 1);
+/// The time of the shutdown's last release.
+const CALLED: Duration = Duration::from_millis(11_510);
+
+#[test]
+fn only_grant_after_last_release_of_shutdown_may_remain() {
+    // The machine that shuts down, the server and time of its last release, and the time of the grant.
+    for (machine, release, granted, expected) in [
+        (Some(0), Some((0, CALLED)), ARRIVED, ALLOWED),
+        // The shutdown has stopped releasing too early, or has never released.
+        (Some(0), Some((0, BEGAN + ms(1_499))), ARRIVED, WRONG),
+        (Some(0), None, ARRIVED, WRONG),
+        (Some(0), Some((0, CALLED)), CALLED - ms(1), WRONG),
+        (None, Some((0, CALLED)), ARRIVED, WRONG),
+        (Some(1), Some((0, CALLED)), ARRIVED, WRONG),
+        (Some(0), Some((1, CALLED)), ARRIVED, WRONG),
+    ] {
+        let told = judged(|observer| {
+            if let Some(machine) = machine {
+                observer.shuts_down(machine, BEGAN);
+            }
+            if let Some((server, at)) = release {
+                observer.released(server, LOCK, CLAIM, false, at);
+            }
+            observer.voted(0, LOCK, CLAIM, 1..2, granted);
+        });
+        assert_eq!(told, expected, "{machine:?}, {release:?}, {granted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_claim_whose_answer_came_is_never_late() {
+    let guard = guard().await;
+    let lease = guard.lease().clone();
+    let told = judged(|observer| {
+        let fence = lease.fence().get();
+        observer.voted(0, LOCK, CLAIM, fence..fence + 1, BEGAN - ms(5));
+        let hold = observer.granted(0, &lease, Mode::Alone, BEGAN - ms(9), BEGAN - ms(1));
+        observer.ended(hold, || BEGAN);
+        observer.shuts_down(0, BEGAN);
+        observer.released(0, LOCK, CLAIM, true, CALLED);
+        observer.voted(0, LOCK, CLAIM, fence..fence + 1, ARRIVED);
+    });
+    assert_eq!(told, WRONG);
+}
+
+/// A run with links that are so slow towards the end that requests arrive after all processes have
+/// ended.
+fn with_a_slow_end(seed: u64) -> Plan {
+    let mut plan = Plan::new(seed, 1);
+    plan.beyond = false;
+    plan.rates = vec![0];
+    plan.chaos = ms(600);
+    plan.ttls = vec![Duration::from_secs(4)];
+    plan.faults = (0..plan.machines)
+        .map(|machine| Fault {
+            at: ms(300),
+            until: ms(600),
+            kind: Kind::Slow(machine, 0, Duration::from_secs(8)),
+        })
+        .collect();
+    plan
+}
+
+#[test]
+fn a_shutdown_clears_up_behind_late_requests_as_long_as_it_can() {
+    let (mut unanswered, mut given_up) = (0, 0);
+    for seed in 0..12 * SCALE {
+        let outcome = run_plan(&with_a_slow_end(seed), false);
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+        unanswered += outcome.tally.unavailable;
+        given_up += outcome.tally.abandoned;
+    }
+    // Otherwise there was nothing to release.
+    assert!(
+        unanswered > 4 * SCALE && given_up > 4 * SCALE,
+        "{unanswered} {given_up}"
+    );
+}
