@@ -1,0 +1,118 @@
+//! Redlock on three servers.
+
+use lock_models::redlock::properties::{FENCES_GROW, ONE_HOLDER};
+use lock_models::redlock::{Redlock, Safeguard};
+
+use crate::{assert_safe, assert_violated};
+
+/// Two rivals, and whether one gets in beside the other.
+const PAIR: Redlock = Redlock {
+    claims: 2,
+    ttl: 3,
+    has_time: true,
+    has_skew: true,
+    has_fences: false,
+    has_unheard_votes: false,
+    renewals: 0,
+    restarts: 0,
+    repopulates: false,
+    counters: [0, 0, 0],
+    without: None,
+};
+
+/// They renew, and give the key to members that have lost it.
+const RENEWING: Redlock = Redlock {
+    renewals: 2,
+    restarts: 1,
+    repopulates: true,
+    ..PAIR
+};
+
+/// A member loses its data.
+const RESTARTING: Redlock = Redlock { restarts: 1, ..PAIR };
+
+/// Three claims, for an accident that needs a third one and no time.
+const TRIO: Redlock = Redlock {
+    claims: 3,
+    has_time: false,
+    ..PAIR
+};
+
+/// Two rivals and their fencing tokens, where earlier holds have left different counters.
+const FENCED: Redlock = Redlock {
+    ttl: 2,
+    has_fences: true,
+    has_unheard_votes: true,
+    counters: [0, 0, 2],
+    ..PAIR
+};
+
+/// And a member loses its counter.
+const FENCED_RESTARTING: Redlock = Redlock {
+    has_skew: false,
+    has_unheard_votes: false,
+    restarts: 1,
+    counters: [0, 0, 0],
+    ..FENCED
+};
+
+/// Three claims and their fencing tokens, one after the other or side by side, without time.
+const FENCED_TRIO: Redlock = Redlock {
+    has_fences: true,
+    ..TRIO
+};
+
+#[test]
+fn two_claims_are_safe() {
+    assert_safe(PAIR, |_| true);
+}
+
+#[test]
+fn renewing_claims_are_safe() {
+    assert_safe(RENEWING, |_| true);
+}
+
+#[test]
+fn claims_are_safe_when_server_loses_data() {
+    assert_safe(RESTARTING, |_| true);
+}
+
+#[test]
+fn three_claims_are_safe() {
+    assert_safe(TRIO, |_| true);
+}
+
+#[test]
+fn fences_increase_with_two_claims() {
+    assert_safe(FENCED, |_| true);
+}
+
+#[test]
+fn fences_increase_when_server_loses_counter() {
+    assert_safe(FENCED_RESTARTING, |_| true);
+}
+
+#[test]
+fn fences_increase_with_three_claims() {
+    assert_safe(FENCED_TRIO, |_| true);
+}
+
+#[test]
+fn removing_any_safeguard_violates_its_property() {
+    for (model, safeguard, property) in [
+        (FENCED, Safeguard::FenceWriteBack, FENCES_GROW),
+        (FENCED, Safeguard::RaiseCompares, FENCES_GROW),
+        (FENCED, Safeguard::VoteCounts, FENCES_GROW),
+        (FENCED, Safeguard::VoteCompares, FENCES_GROW),
+        (PAIR, Safeguard::DeadlineFromSend, ONE_HOLDER),
+        (PAIR, Safeguard::Drift, ONE_HOLDER),
+        (RESTARTING, Safeguard::DelayedRestart, ONE_HOLDER),
+        (FENCED_RESTARTING, Safeguard::AdmissionRaises, FENCES_GROW),
+        (FENCED_RESTARTING, Safeguard::AdmissionHearsMajority, FENCES_GROW),
+        (TRIO, Safeguard::ReleaseCompares, ONE_HOLDER),
+        (RENEWING, Safeguard::RenewalMajority, ONE_HOLDER),
+    ] {
+        let without = Some(safeguard);
+        assert_violated(Redlock { without, ..model }, property);
+    }
+}
