@@ -83,7 +83,7 @@ pub(crate) fn break_servers(
         let what = servers
             .strike(fault, length, &mut random)
             .with_context(|| format!("while it was the turn of `{}`", fault.name()))?;
-        record.lock().struck(fault.name(), what);
+        record.lock().struck(&fault.name(), what);
         span.calm(&mut random);
     }
     Ok(())

@@ -38,7 +38,7 @@ pub(crate) struct Record {
     /// The holds that have ended, by key.
     holds: BTreeMap<u64, Vec<Hold>>,
     /// By kind, servers' and clients'.
-    pub(crate) faults: BTreeMap<&'static str, u64>,
+    pub(crate) faults: BTreeMap<String, u64>,
     /// The latest one, for a reader.
     pub(crate) latest: String,
     /// What must not happen, in words.
@@ -167,8 +167,8 @@ impl Record {
     }
 
     /// Something was broken.
-    pub(crate) fn struck(&mut self, fault: &'static str, what: String) {
-        *self.faults.entry(fault).or_default() += 1;
+    pub(crate) fn struck(&mut self, fault: &str, what: String) {
+        *self.faults.entry(fault.to_owned()).or_default() += 1;
         self.latest = what;
     }
 

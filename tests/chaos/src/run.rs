@@ -29,7 +29,7 @@ const SLACK: Duration = Duration::from_millis(500);
 /// # Errors
 /// When servers or clients do not do what they are told.
 pub(crate) fn run(plan: &Plan) -> Result<bool> {
-    println!("topology {}, seed {}", plan.topology, plan.seed);
+    println!("topology {}, seed {}", servers::name_of(&plan.topology), plan.seed);
     let mut seeds = Rng::with_seed(plan.seed);
     let counters = RedisServer::start();
     let mut servers = plan.topology.start(plan.distance.rtt)?;

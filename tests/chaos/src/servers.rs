@@ -6,14 +6,13 @@ mod redlock;
 mod sentinel;
 mod single;
 
-use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use fastrand::Rng;
-use lock_tests::RedisServer;
+use lock_tests::{Proxy, RedisServer};
 
 pub(crate) use cluster::Cluster;
 pub(crate) use redlock::Redlock;
@@ -43,17 +42,6 @@ impl Topology {
             Topology::Sentinel => Box::new(Sentinel::start(rtt)),
             Topology::Cluster => Box::new(Cluster::start(rtt)?),
             Topology::Redlock => Box::new(Redlock::start(rtt)),
-        })
-    }
-}
-
-impl fmt::Display for Topology {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Topology::Single => "single",
-            Topology::Sentinel => "sentinel",
-            Topology::Cluster => "cluster",
-            Topology::Redlock => "redlock",
         })
     }
 }
@@ -88,29 +76,18 @@ pub(crate) enum Fault {
     Migrate,
 }
 
-const FAULTS: [(Fault, &str); 13] = [
-    (Fault::Kill, "kill"),
-    (Fault::Restart, "restart"),
-    (Fault::Pause, "pause"),
-    (Fault::Flush, "flush"),
-    (Fault::Fill, "fill"),
-    (Fault::Cut, "cut"),
-    (Fault::Freeze, "freeze"),
-    (Fault::HoldBack, "hold-back"),
-    (Fault::LoseReplies, "lose-replies"),
-    (Fault::Delay, "delay"),
-    (Fault::FailOver, "fail-over"),
-    (Fault::HandOff, "hand-off"),
-    (Fault::Migrate, "migrate"),
-];
-
 impl Fault {
-    pub(crate) fn name(self) -> &'static str {
-        FAULTS
-            .iter()
-            .find(|(fault, _)| *fault == self)
-            .map_or("", |(_, name)| name)
+    pub(crate) fn name(self) -> String {
+        name_of(&self)
     }
+}
+
+/// The name of a value on the command line.
+pub(crate) fn name_of(value: &impl ValueEnum) -> String {
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
 }
 
 /// The servers of a topology. Dropped, they are gone.
@@ -119,7 +96,20 @@ pub(crate) trait Servers: Send {
     fn url(&self) -> String;
 
     /// What may happen to them; what stands here more than once happens more often.
-    fn faults(&self) -> &'static [Fault];
+    fn faults(&self) -> &'static [Fault] {
+        &[
+            Fault::Kill,
+            Fault::Restart,
+            Fault::Pause,
+            Fault::Flush,
+            Fault::Fill,
+            Fault::Cut,
+            Fault::Freeze,
+            Fault::HoldBack,
+            Fault::LoseReplies,
+            Fault::Delay,
+        ]
+    }
 
     /// Those after which they may have forgotten locks that are still claimed. Without them, no two
     /// holds may overlap.
@@ -136,7 +126,9 @@ pub(crate) trait Servers: Send {
     ///
     /// # Errors
     /// When they do not get well.
-    fn until_well(&mut self) -> Result<()>;
+    fn until_well(&mut self) -> Result<()> {
+        Ok(())
+    }
 
     /// The servers that may have keys.
     fn all(&self) -> Vec<&RedisServer>;
@@ -166,31 +158,42 @@ pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duratio
     Ok(locks)
 }
 
-/// What may happen to one server that nobody else depends on.
-///
-/// # Errors
-/// When it does not do what it is told, or such a thing does not happen to one server.
-fn strike_one(server: &mut RedisServer, fault: Fault, length: Duration) -> Result<()> {
+/// Injects a fault into one server or its link for `length`.
+fn strike_one(
+    server: &mut RedisServer,
+    link: Option<&Proxy>,
+    fault: Fault,
+    length: Duration,
+    random: &mut Rng,
+) -> Result<()> {
+    begin(server, link, fault, random)?;
+    if !matches!(fault, Fault::Restart | Fault::Flush) {
+        thread::sleep(length);
+    }
+    end(server, link, fault)
+}
+
+fn begin(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault, random: &mut Rng) -> Result<()> {
     match fault {
-        Fault::Kill => {
-            server.kill();
-            thread::sleep(length);
-            server.restart();
-        }
+        Fault::Kill => server.kill(),
         Fault::Restart => server.restart(),
-        Fault::Pause => {
-            server.pause();
-            thread::sleep(length);
-            server.resume();
-        }
+        Fault::Pause => server.pause(),
         Fault::Flush => tell(server, &["FLUSHALL"])?,
-        Fault::Fill => {
-            // One byte: less than an empty server uses.
-            tell(server, &["CONFIG", "SET", "maxmemory", "1"])?;
-            thread::sleep(length);
-            tell(server, &["CONFIG", "SET", "maxmemory", "0"])?;
-        }
-        other => bail!("`{}` does not happen to one server", other.name()),
+        // Even an empty server exceeds this limit.
+        Fault::Fill => tell(server, &["CONFIG", "SET", "maxmemory", "1"])?,
+        _ if link.is_some_and(|link| links::begin(link, fault, random)) => {}
+        other => bail!("`{}` is not a fault of one server", other.name()),
+    }
+    Ok(())
+}
+
+fn end(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault) -> Result<()> {
+    match (fault, link) {
+        (Fault::Kill, _) => server.restart(),
+        (Fault::Pause, _) => server.resume(),
+        (Fault::Fill, _) => tell(server, &["CONFIG", "SET", "maxmemory", "0"])?,
+        (_, Some(link)) => links::end(link, fault),
+        (_, None) => {}
     }
     Ok(())
 }

@@ -8,6 +8,6 @@ mod judge;
 mod log;
 pub(crate) mod run;
 pub(crate) mod scale;
-mod table;
+
 pub(crate) mod worker;
 mod workers;

@@ -16,7 +16,7 @@ pub(crate) struct Findings {
     pub(crate) holds: Violations,
     /// What happened after which servers may have forgotten locks: without it, no two holds may
     /// overlap.
-    pub(crate) forgetful: Vec<&'static str>,
+    pub(crate) forgetful: Vec<String>,
     /// The locks that were still held when a ttl was over since the last client had ended.
     pub(crate) left_over: Vec<String>,
 }
@@ -35,7 +35,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
     let stale_writes = total(|counter| counter.stale_writes);
     let row = |name: &str, value: &dyn Display| println!("{name:<36}{value}");
     println!();
-    row("topology", &plan.topology);
+    row("topology", &crate::servers::name_of(&plan.topology));
     row("round-trip time", &humantime::format_duration(plan.distance.rtt));
     row("seed", &plan.seed);
     row("fences", &if plan.without_fences { "not checked" } else { "checked" });

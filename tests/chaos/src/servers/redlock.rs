@@ -3,73 +3,41 @@
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use fastrand::Rng;
-use lock_tests::{RedisServer, RedlockGroup};
+use lock_tests::{Proxy, RedisServer, RedlockGroup};
 
-use super::{Fault, Servers, links, seconds, tell};
+use super::{Fault, Servers, begin, end, seconds};
 
 const MEMBERS: usize = 5;
 
 /// Five servers, of which three decide.
 pub(crate) struct Redlock {
+    // Dropped first, so that nobody connects to a dead server.
+    links: Vec<Proxy>,
     group: RedlockGroup,
 }
 
 impl Redlock {
     pub(crate) fn start(rtt: Duration) -> Redlock {
-        let group = RedlockGroup::behind_proxies(MEMBERS);
-        group.proxies().iter().for_each(|proxy| proxy.set_rtt(rtt));
-        Redlock { group }
-    }
-
-    fn begin(&mut self, member: usize, fault: Fault, random: &mut Rng) -> Result<()> {
-        if links::begin(self.group.proxy(member), fault, random) {
-            return Ok(());
-        }
-        let server = &mut self.group.members[member];
-        match fault {
-            Fault::Kill => server.kill(),
-            Fault::Restart => server.restart(),
-            Fault::Pause => server.pause(),
-            Fault::Flush => tell(server, &["FLUSHALL"])?,
-            Fault::Fill => tell(server, &["CONFIG", "SET", "maxmemory", "1"])?,
-            other => bail!("`{}` does not happen to Redlock servers", other.name()),
-        }
-        Ok(())
-    }
-
-    fn end(&mut self, member: usize, fault: Fault) -> Result<()> {
-        links::end(self.group.proxy(member), fault);
-        let server = &mut self.group.members[member];
-        match fault {
-            Fault::Kill => server.restart(),
-            Fault::Pause => server.resume(),
-            Fault::Fill => tell(server, &["CONFIG", "SET", "maxmemory", "0"])?,
-            _ => {}
-        }
-        Ok(())
+        let group = RedlockGroup::start(MEMBERS);
+        let links = group
+            .members
+            .iter()
+            .map(|server| Proxy::with_rtt(server.port(), rtt))
+            .collect();
+        Redlock { links, group }
     }
 }
 
 impl Servers for Redlock {
     fn url(&self) -> String {
-        self.group.url()
-    }
-
-    fn faults(&self) -> &'static [Fault] {
-        &[
-            Fault::Kill,
-            Fault::Restart,
-            Fault::Pause,
-            Fault::Flush,
-            Fault::Fill,
-            Fault::Cut,
-            Fault::Freeze,
-            Fault::HoldBack,
-            Fault::LoseReplies,
-            Fault::Delay,
-        ]
+        let addresses: Vec<_> = self
+            .links
+            .iter()
+            .map(|link| format!("127.0.0.1:{}", link.port()))
+            .collect();
+        format!("redlock://{}", addresses.join(","))
     }
 
     fn forgetful(&self) -> &'static [Fault] {
@@ -89,19 +57,20 @@ impl Servers for Redlock {
         random.shuffle(&mut members);
         members.truncate(count);
         for member in &members {
-            self.begin(*member, fault, random)?;
+            begin(
+                &mut self.group.members[*member],
+                Some(&self.links[*member]),
+                fault,
+                random,
+            )?;
         }
         if !matches!(fault, Fault::Restart | Fault::Flush) {
             thread::sleep(length);
         }
         for member in &members {
-            self.end(*member, fault)?;
+            end(&mut self.group.members[*member], Some(&self.links[*member]), fault)?;
         }
         Ok(format!("{} of {members:?} ({})", fault.name(), seconds(length)))
-    }
-
-    fn until_well(&mut self) -> Result<()> {
-        Ok(())
     }
 
     fn all(&self) -> Vec<&RedisServer> {

@@ -134,7 +134,7 @@ impl Servers for Sentinel {
                 thread::sleep(length);
             }
             Fault::Pause | Fault::Flush | Fault::Fill => {
-                strike_one(&mut self.group.servers[number], fault, length)?;
+                strike_one(&mut self.group.servers[number], None, fault, length, random)?;
             }
             other => bail!("`{}` does not happen behind sentinels", other.name()),
         }

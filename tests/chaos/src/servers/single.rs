@@ -6,7 +6,7 @@ use anyhow::Result;
 use fastrand::Rng;
 use lock_tests::{Proxy, RedisServer};
 
-use super::{Fault, Servers, links, seconds, strike_one};
+use super::{Fault, Servers, seconds, strike_one};
 
 /// One server.
 pub(crate) struct Single {
@@ -30,34 +30,13 @@ impl Servers for Single {
         self.link.url()
     }
 
-    fn faults(&self) -> &'static [Fault] {
-        &[
-            Fault::Kill,
-            Fault::Restart,
-            Fault::Pause,
-            Fault::Flush,
-            Fault::Fill,
-            Fault::Cut,
-            Fault::Freeze,
-            Fault::HoldBack,
-            Fault::LoseReplies,
-            Fault::Delay,
-        ]
-    }
-
     fn forgetful(&self) -> &'static [Fault] {
         &[Fault::Kill, Fault::Restart, Fault::Flush]
     }
 
     fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
-        if !links::strike(&self.link, fault, length, random) {
-            strike_one(&mut self.server, fault, length)?;
-        }
+        strike_one(&mut self.server, Some(&self.link), fault, length, random)?;
         Ok(format!("{} ({})", fault.name(), seconds(length)))
-    }
-
-    fn until_well(&mut self) -> Result<()> {
-        Ok(())
     }
 
     fn all(&self) -> Vec<&RedisServer> {

@@ -109,106 +109,55 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
 
 #[cfg(test)]
 mod tests {
-    //! Right and wrong histories.
-
     use super::*;
 
-    const A: u32 = 1;
-    const B: u32 = 2;
-
-    fn start(number: u32, life: u32) -> Event {
-        Event::Started { key: 7, number, life }
-    }
-
-    fn end(number: u32, life: u32) -> Event {
-        Event::Ended { key: 7, number, life }
-    }
-
-    fn kill(life: u32) -> Event {
-        Event::Killed { life }
-    }
-
-    fn judged(events: &[Event], stored: u32) -> Findings {
-        judge(events, &HashMap::from([(7, stored)]), &HashSet::new())
-    }
-
-    #[test]
-    fn calls_one_after_the_other_are_right() {
-        let findings = judged(&[start(1, A), end(1, A), start(2, B), end(2, B)], 2);
-        assert_eq!(
-            findings,
-            Findings {
-                runs: 2,
-                ..Findings::default()
+    /// Checks a log of one key. `s1a` and `e1a` are the start and the end of job 1 on worker `a`,
+    /// and `k-a` is the kill of that worker.
+    fn findings(log: &str, jobs: u32, poison: &[u32]) -> Findings {
+        let event = |word: &str| {
+            let [kind, number, life] = [0, 1, 2].map(|index| word.as_bytes()[index]);
+            let (key, number, life) = (7, u32::from(number & 0xf), life.into());
+            match kind {
+                b's' => Event::Started { key, number, life },
+                b'e' => Event::Ended { key, number, life },
+                _ => Event::Killed { life },
             }
-        );
+        };
+        let events: Vec<_> = log.split(' ').map(event).collect();
+        judge(
+            &events,
+            &[(7, jobs)].into(),
+            &poison.iter().map(|job| (7, *job)).collect(),
+        )
     }
 
     #[test]
-    fn a_call_that_ran_again_after_its_worker_was_killed_is_right() {
-        let in_the_body = judged(&[start(1, A), kill(A), start(1, B), end(1, B)], 1);
-        assert_eq!(
-            in_the_body,
-            Findings {
-                runs: 1,
-                interrupted: 1,
-                ..Findings::default()
-            }
-        );
-        let after_it = judged(&[start(1, A), end(1, A), kill(A), start(1, B), end(1, B)], 1);
-        assert_eq!((after_it.duplicates, after_it.duplicates_without_a_kill), (1, 0));
-        assert_eq!((after_it.order_violations, after_it.overlaps), (0, 0));
-    }
-
-    #[test]
-    fn a_call_that_ran_twice_without_a_kill_is_found() {
-        let findings = judged(&[start(1, A), end(1, A), start(1, B), end(1, B)], 1);
-        assert_eq!(findings.duplicates_without_a_kill, 1);
-    }
-
-    #[test]
-    fn a_call_before_its_turn_is_found() {
-        assert_eq!(
-            judged(&[start(2, A), end(2, A), start(1, A), end(1, A)], 2).order_violations,
-            2
-        );
-        assert_eq!(
-            judged(&[start(1, A), kill(A), start(2, B), end(2, B)], 2).order_violations,
-            1
-        );
-        let back = [start(1, A), end(1, A), start(2, A), end(2, A), kill(A), start(1, B)];
-        assert_eq!(judged(&back, 2).order_violations, 1);
-    }
-
-    #[test]
-    fn two_runs_at_once_are_found() {
-        let findings = judged(&[start(1, A), start(1, B), end(1, A), end(1, B)], 1);
-        assert_eq!(findings.overlaps, 1);
-    }
-
-    #[test]
-    fn a_call_that_never_ran_is_found() {
-        assert_eq!(judged(&[start(1, A), end(1, A)], 2).missing, 1);
-        assert_eq!(judged(&[start(1, A), kill(A)], 1).missing, 1);
-    }
-
-    #[test]
-    fn a_call_that_crashes_its_workers_need_not_end() {
-        let crashing = HashSet::from([(7, 1)]);
-        let events = [start(1, A), kill(A), start(1, B), kill(B), start(2, 3), end(2, 3)];
-        let findings = judge(&events, &HashMap::from([(7, 2)]), &crashing);
-        assert_eq!(
-            (findings.order_violations, findings.missing, findings.interrupted),
-            (0, 0, 0)
-        );
-    }
-
-    #[test]
-    fn what_a_dead_worker_has_sent_is_no_run_under_way() {
-        let findings = judged(&[kill(A), start(1, A), start(1, B), end(1, B)], 1);
-        assert_eq!(
-            (findings.overlaps, findings.order_violations, findings.interrupted),
-            (0, 0, 1)
-        );
+    fn checker_counts_each_kind_of_anomaly() {
+        // Interrupted, duplicates after and without a kill, out of order, overlaps, missing.
+        for (log, jobs, poison, expected) in [
+            ("s1a e1a s2b e2b", 2, &[][..], [0, 0, 0, 0, 0, 0]),
+            ("s1a k-a s1b e1b", 1, &[], [1, 0, 0, 0, 0, 0]),
+            ("k-a s1a s1b e1b", 1, &[], [1, 0, 0, 0, 0, 0]),
+            ("s1a e1a k-a s1b e1b", 1, &[], [0, 1, 0, 0, 0, 0]),
+            ("s1a e1a s1b e1b", 1, &[], [0, 0, 1, 0, 0, 0]),
+            ("s2a e2a s1a e1a", 2, &[], [0, 0, 0, 2, 0, 0]),
+            ("s1a k-a s2b e2b", 2, &[], [1, 0, 0, 1, 0, 1]),
+            ("s1a e1a s2a e2a k-a s1b", 2, &[], [0, 1, 0, 1, 0, 0]),
+            ("s1a s1b e1a e1b", 1, &[], [0, 0, 0, 0, 1, 0]),
+            ("s1a e1a", 2, &[], [0, 0, 0, 0, 0, 1]),
+            ("s1a k-a s1b k-b s2c e2c", 2, &[1], [0, 0, 0, 0, 0, 0]),
+        ] {
+            let found = findings(log, jobs, poison);
+            let counts = [
+                found.interrupted,
+                found.duplicates,
+                found.duplicates_without_a_kill,
+                found.order_violations,
+                found.overlaps,
+                found.missing,
+            ];
+            assert_eq!(counts, expected, "{log}");
+            assert_eq!(found.runs, log.matches('e').count() as u64, "{log}");
+        }
     }
 }

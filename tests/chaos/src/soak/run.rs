@@ -1,6 +1,7 @@
 //! One soak, from the first job to the judgement.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -13,7 +14,7 @@ use super::flags::Plan;
 use super::functions::{crash, fail, step};
 use super::judge::{Call, judge};
 use super::log::Log;
-use super::table::Table;
+
 use super::workers::Workers;
 
 /// How many callers store at a time.
@@ -22,19 +23,12 @@ const CALLERS: u32 = 64;
 const POISON: u32 = 500;
 /// One call in so many has its worker killed during its first run: in a short soak, random kills
 /// may hit no job.
-pub(crate) const KILLED: u32 = 1_000;
+const KILLED: u32 = 1_000;
 /// So many calls take down their workers.
 const CRASHES: u32 = 2;
 /// A soak that takes longer hangs.
 const LONGEST: Duration = Duration::from_secs(900);
 const LOOK: Duration = Duration::from_millis(50);
-
-/// What was stored.
-#[derive(Default)]
-struct Stored {
-    /// The calls that must end as dead letters.
-    poison: HashMap<Ticket, Call>,
-}
 
 /// Runs the plan; whether everything that was promised was kept.
 #[tokio::main]
@@ -49,7 +43,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
 
     let started = Instant::now();
     let mut guards = hold(&locks, plan.keys).await?;
-    let stored = store(plan, &log).await?;
+    let poison = store(plan, &log).await?;
     let storing = started.elapsed();
     let counts = locks.queue().counts().await?;
     let waiting = counts.due + counts.delayed;
@@ -73,27 +67,40 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     workers.stop().await?;
 
     let events = log.read().await?;
-    let findings = judge(
-        &events,
-        &stored_by_key(plan),
-        &stored.poison.values().copied().collect(),
+    let found = judge(&events, &stored_by_key(plan), &poison.values().copied().collect());
+    let (dead, poison): (_, HashSet<_>) = (dead(&locks).await?, poison.into_keys().collect());
+    let rate = |time: Duration| format!("{:.0}", f64::from(plan.calls) / time.as_secs_f64());
+    let row = |name: &str, value: &dyn Display| println!("{name:<52}{value}");
+    println!();
+    row(
+        "jobs, locks, workers",
+        &format!("{}, {}, {}", plan.calls, plan.keys, plan.workers),
     );
-    let dead = dead(&locks).await?;
-    let wanted: HashSet<Ticket> = stored.poison.keys().copied().collect();
-    let table = Table {
-        plan: plan.clone(),
-        storing,
-        running,
-        kills,
-        crashes,
-        findings,
-        dead: dead.len(),
-        poison: wanted.len(),
-        dead_are_the_poison: dead == wanted,
-        left_over: left_over(&server).await,
-    };
-    println!("\n{table}");
-    Ok(table.is_good())
+    row("round-trip time", &humantime::format_duration(plan.distance.rtt));
+    row("enqueued a second", &rate(storing));
+    row("run a second", &rate(running));
+    row("workers killed, crashed by poison", &format!("{kills}, {crashes}"));
+    row("runs", &found.runs);
+    row("runs that a kill cut off", &found.interrupted);
+    row("duplicates after a kill", &found.duplicates);
+    row("dead letters", &dead.len());
+    let must_be_zero = [
+        ("duplicates without a kill", found.duplicates_without_a_kill),
+        ("order violations", found.order_violations),
+        ("overlaps", found.overlaps),
+        ("jobs that never ran", found.missing),
+        (
+            "wrong or missing dead letters",
+            dead.symmetric_difference(&poison).count() as u64,
+        ),
+        ("locks left over", left_over(&server).await as u64),
+    ];
+    for (name, count) in must_be_zero {
+        row(&format!("{name} (must be 0)"), &count);
+    }
+    // Otherwise the zeros show nothing.
+    let is_conclusive = found.interrupted > 0 || plan.calls < 2 * KILLED;
+    Ok(is_conclusive && must_be_zero.iter().all(|(_, count)| *count == 0))
 }
 
 /// Somebody else has every lock.
@@ -103,28 +110,27 @@ async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
 }
 
 /// Calls every function, in order for each key; each call meets a taken lock.
-async fn store(plan: &Plan, log: &Log) -> Result<Stored> {
+async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, Call>> {
     let callers = (0..CALLERS).map(|caller| {
         let (plan, log) = (plan.clone(), log.clone());
         tokio::spawn(async move {
-            let mut stored = Stored::default();
+            let mut poison = HashMap::new();
             for key in (caller..plan.keys).step_by(CALLERS as usize) {
                 for number in 1..=calls_for(&plan, key) {
-                    store_one(&plan, &log, (key, number), &mut stored).await?;
+                    store_one(&plan, &log, (key, number), &mut poison).await?;
                 }
             }
-            Ok::<_, anyhow::Error>(stored)
+            Ok::<_, anyhow::Error>(poison)
         })
     });
-    let mut all = Stored::default();
-    for stored in try_join_all(callers).await? {
-        let stored = stored?;
-        all.poison.extend(stored.poison);
+    let mut all = HashMap::new();
+    for poison in try_join_all(callers).await? {
+        all.extend(poison?);
     }
     Ok(all)
 }
 
-async fn store_one(plan: &Plan, log: &Log, call: Call, stored: &mut Stored) -> Result<()> {
+async fn store_one(plan: &Plan, log: &Log, call: Call, poison: &mut HashMap<Ticket, Call>) -> Result<()> {
     let (key, number) = call;
     // Each call's own number, over all keys.
     let index = (number - 1) * plan.keys + key;
@@ -140,7 +146,7 @@ async fn store_one(plan: &Plan, log: &Log, call: Call, stored: &mut Stored) -> R
         other => anyhow::bail!("the call {number} for {key} was not stored: {other:?}"),
     };
     if is_poison {
-        stored.poison.insert(ticket, call);
+        poison.insert(ticket, call);
     }
     Ok(())
 }
