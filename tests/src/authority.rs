@@ -1,4 +1,4 @@
-//! A private certificate authority, and servers that know it.
+//! A private certificate authority, and Redis servers with its certificates.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::RedisServer;
 use crate::server::Config;
 
-/// An authority that nobody but the test trusts.
+/// A certificate authority that only this test trusts.
 #[derive(Debug)]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -27,16 +27,11 @@ pub struct Identity {
 }
 
 impl Authority {
-    /// A new authority with a key of its own.
-    ///
-    /// # Panics
-    /// When there is no randomness, or no room for a temporary file.
-    #[must_use]
+    /// Creates an authority with a new key.
     pub fn new() -> Authority {
         let mut authority = CertificateParams::new(Vec::new()).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // A name of its own: with that of what it signs, that would look as if it had signed
-        // itself.
+        // The name must differ from that of its certificates, or they would look self-signed.
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let name = format!("authority {}", COUNT.fetch_add(1, Ordering::Relaxed));
         authority.distinguished_name.push(DnType::CommonName, name);
@@ -50,16 +45,11 @@ impl Authority {
     }
 
     /// The authority's own certificate, as PEM.
-    #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// A certificate for these names and addresses.
-    ///
-    /// # Panics
-    /// When a name is none.
-    #[must_use]
+    /// Issues a certificate for these names and addresses.
     pub fn identity(&self, names: &[&str]) -> Identity {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let key = KeyPair::generate().unwrap();
@@ -70,16 +60,13 @@ impl Authority {
         }
     }
 
-    /// A server with TLS only, with a certificate for 127.0.0.1 and localhost, which talks to
-    /// nobody who has no certificate of this authority.
-    #[must_use]
+    /// Starts a TLS-only server for 127.0.0.1 and localhost, which requires a client certificate
+    /// from this authority.
     pub fn server_for_known_clients(&self) -> RedisServer {
         self.server_with(|_| {})
     }
 
-    /// As [`Authority::server_for_known_clients`], with directives of the test's own, which may let
-    /// others in again (`tls-auth-clients no`).
-    #[must_use]
+    /// Like [`Authority::server_for_known_clients`], with additional directives.
     pub fn server_with(&self, configure: impl FnOnce(&mut Config)) -> RedisServer {
         let identity = self.identity(&["127.0.0.1", "localhost"]);
         let certificate = self.file("server.pem", &identity.certificate);

@@ -1,4 +1,4 @@
-//! One test, run on every backend.
+//! Fixtures that run one test on every backend.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,7 +19,7 @@ pub struct Fixture {
     name: &'static str,
     url: String,
     managers: [LockManager; 2],
-    // After the managers: they do their last work on a living server.
+    // Declared after the managers, which still send requests when they are dropped.
     servers: Servers,
 }
 
@@ -33,19 +33,16 @@ enum Servers {
 
 impl Fixture {
     /// The backend's name: `memory`, or a [`Topology::name`].
-    #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
     /// A manager with default settings and the owner `one`.
-    #[must_use]
     pub fn manager(&self) -> &LockManager {
         &self.managers[0]
     }
 
-    /// Another manager on the same locks, as another process would have it; its owner is `two`.
-    #[must_use]
+    /// A second manager on the same backend, with the owner `two`. It stands for another process.
     pub fn another_manager(&self) -> &LockManager {
         &self.managers[1]
     }
@@ -56,13 +53,11 @@ impl Fixture {
     }
 
     /// The URL of the backend.
-    #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
     /// The Redis server behind it, if there is exactly one.
-    #[must_use]
     pub fn server(&self) -> Option<&RedisServer> {
         match &self.servers {
             Servers::Redis(server) | Servers::Remote(Remote::Redis(_, server)) => Some(server),
@@ -71,7 +66,6 @@ impl Fixture {
     }
 
     /// The proxies of a [remote](Fixture::remote) fixture; others have none.
-    #[must_use]
     pub fn proxies(&self) -> &[Proxy] {
         match &self.servers {
             Servers::Remote(remote) => remote.proxies(),
@@ -85,7 +79,7 @@ impl Fixture {
         Fixture::new(topology.name(), remote.url(), Servers::Remote(remote)).await
     }
 
-    /// A fixture on a store in this process that nobody else has.
+    /// A fixture on a new in-memory store.
     pub async fn memory() -> Fixture {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let url = format!("memory://fixture-{}", COUNT.fetch_add(1, Ordering::Relaxed));
@@ -109,7 +103,6 @@ impl Fixture {
     }
 
     /// The PostgreSQL database behind it, if there is one.
-    #[must_use]
     pub fn database(&self) -> Option<&TestDatabase> {
         match &self.servers {
             Servers::Postgres(database) | Servers::Remote(Remote::Postgres(_, database)) => Some(database),
@@ -152,9 +145,6 @@ impl Fixture {
 ///     .await;
 /// }
 /// ```
-///
-/// # Panics
-/// When the test does; the backend is named on standard error.
 pub async fn each_backend(test: impl AsyncFn(Fixture)) {
     on_each_backend(&|fixture| Box::pin(test(fixture))).await;
 }
@@ -169,9 +159,6 @@ async fn on_each_backend<'a>(test: &dyn Fn(Fixture) -> LocalBoxFuture<'a, ()>) {
 }
 
 /// Runs `test` on each [`Topology`], with the servers a round trip of `rtt` away.
-///
-/// # Panics
-/// When the test does; the topology is named on standard error.
 pub async fn each_topology(rtt: Duration, test: impl AsyncFn(Fixture)) {
     for topology in Topology::ALL {
         let _name = NamedInPanics(topology.name());
@@ -190,7 +177,7 @@ fn fixture_named(name: &str) -> Pin<Box<dyn Future<Output = Fixture> + Send>> {
     }
 }
 
-/// Says which backend a failing test was on.
+/// Prints the backend's name if the test panics.
 struct NamedInPanics<'a>(&'a str);
 
 impl Drop for NamedInPanics<'_> {

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
-/// A call that is suspended more often than this is taken to have no end.
+/// A call that is suspended more often is assumed never to end.
 const MAX_AWAITS: usize = 200;
 
 /// When a future is dropped. Only awaits that suspend it count, from 1; it cannot be dropped at the
@@ -23,7 +23,7 @@ pub enum DropPoint {
 }
 
 impl DropPoint {
-    /// All points in their order, without an end.
+    /// An endless iterator over all points, in order.
     pub fn all() -> impl Iterator<Item = Self> {
         let awaits = (1..).flat_map(|nth| [Self::Suspended(nth), Self::Woken(nth)]);
         [Self::Unpolled].into_iter().chain(awaits)
@@ -44,16 +44,13 @@ pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output
             poll => poll.map(Some),
         }
     });
-    // With a waker of its own: the wake-ups of other futures in the same task must not count.
+    // The future gets its own waker, so that wake-ups for other futures in the task do not count.
     FuturesUnordered::from_iter([counted]).next().await.flatten()
 }
 
 /// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output
 /// of the first call that ends before its point. Each point is printed, so the output of a failed
 /// test names it.
-///
-/// # Panics
-/// When the call has not ended after 200 awaits.
 pub async fn drop_at_each_await<F: Future>(mut call: impl FnMut() -> F, mut check: impl AsyncFnMut()) -> F::Output {
     for point in DropPoint::all().take(1 + 2 * MAX_AWAITS) {
         println!("dropping the call at {point:?}");

@@ -1,4 +1,4 @@
-//! A Redis Cluster: its nodes, who has which slot, and failovers.
+//! A Redis Cluster with three masters.
 
 use std::time::{Duration, Instant};
 
@@ -6,42 +6,39 @@ use crate::redlock_group::start_all;
 use crate::replication::{info, role, until_in_sync};
 use crate::{Proxy, RedisServer, eventually_blocking};
 
-/// How many slots a cluster has.
+/// The number of hash slots.
 pub const SLOTS: u16 = 16384;
-/// The longest that the nodes may take to agree; far beyond what a loaded machine needs.
+/// The timeout for the nodes to agree.
 pub(crate) const AGREE: Duration = Duration::from_secs(60);
-/// The longest that a replica tries to take over in good order.
+/// The time after which a manual failover is requested again.
 const HAND_OVER: Duration = Duration::from_secs(6);
 /// How many nodes have slots.
 const MASTERS: usize = 3;
-/// How long a node may be silent before it counts as failed.
+/// The milliseconds without a reply after which a node counts as failed.
 const NODE_TIMEOUT: u32 = 1500;
 
-/// Three masters with a third of the slots each, and a replica of each if the test wants that. Node
-/// `n + 3` is the replica of node `n` in the beginning.
+/// Three masters with a third of the slots each, optionally with replicas. Node `n + 3` starts as
+/// the replica of node `n`.
 #[derive(Debug)]
 pub struct ClusterGroup {
     nodes: Vec<RedisServer>,
-    /// Which nodes hang, so that nobody asks them.
+    /// The nodes that are paused or killed, and must not be queried.
     hung: Vec<bool>,
     proxies: Vec<Proxy>,
 }
 
 impl ClusterGroup {
     /// Three masters.
-    #[must_use]
     pub fn start() -> ClusterGroup {
         ClusterGroup::assembled(MASTERS, false)
     }
 
     /// Three masters with a replica each.
-    #[must_use]
     pub fn with_replicas() -> ClusterGroup {
         ClusterGroup::assembled(MASTERS * 2, false)
     }
 
     /// Three masters, each behind a proxy to which the cluster sends its clients.
-    #[must_use]
     pub fn behind_proxies() -> ClusterGroup {
         ClusterGroup::assembled(MASTERS, true)
     }
@@ -51,7 +48,7 @@ impl ClusterGroup {
             config
                 .cluster_node()
                 .set("cluster-node-timeout", NODE_TIMEOUT)
-                // A replica stands for election however long its master was silent.
+                // A replica may be promoted however long its master has been unreachable.
                 .set("cluster-replica-validity-factor", 0)
                 .set("repl-ping-replica-period", 1)
                 .set("repl-diskless-sync-delay", 0);
@@ -76,13 +73,11 @@ impl ClusterGroup {
     }
 
     /// `redis+cluster://127.0.0.1:<port>,…`
-    #[must_use]
     pub fn url(&self) -> String {
         self.url_with("", "")
     }
 
     /// The URL with `user:password@` and what follows the last port.
-    #[must_use]
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         let ports: Vec<_> = if self.proxies.is_empty() {
             self.nodes.iter().map(RedisServer::port).collect()
@@ -94,59 +89,42 @@ impl ClusterGroup {
     }
 
     /// A node by its number.
-    #[must_use]
     pub fn node(&self, number: usize) -> &RedisServer {
         &self.nodes[number]
     }
 
     /// All nodes.
-    #[must_use]
     pub fn nodes(&self) -> &[RedisServer] {
         &self.nodes
     }
 
-    /// All proxies; none unless it was started behind proxies.
-    #[must_use]
+    /// The proxies, if it was started behind proxies.
     pub fn proxies(&self) -> &[Proxy] {
         &self.proxies
     }
 
     /// The proxy in front of a node.
-    ///
-    /// # Panics
-    /// When the cluster has none.
-    #[must_use]
     pub fn proxy(&self, number: usize) -> &Proxy {
         &self.proxies[number]
     }
 
     /// The slot of a key.
-    #[must_use]
     pub fn slot_of(&self, key: &str) -> u16 {
         self.awake().cli(&["CLUSTER", "KEYSLOT", key]).parse().unwrap()
     }
 
     /// The number of the node that is the master of this key's slot.
-    #[must_use]
     pub fn node_of(&self, key: &str) -> usize {
         self.master_of(self.slot_of(key))
     }
 
     /// The number of the node that is the master of this slot.
-    ///
-    /// # Panics
-    /// When there is none.
-    #[must_use]
     pub fn master_of(&self, slot: u16) -> usize {
         let found = self.known_master_of(self.awake(), slot);
         found.unwrap_or_else(|| panic!("slot {slot} has no master"))
     }
 
     /// A key with this prefix that belongs to node `number` now.
-    ///
-    /// # Panics
-    /// When there is none among many.
-    #[must_use]
     pub fn key_on(&self, number: usize, prefix: &str) -> String {
         (0..1000)
             .map(|count| format!("{prefix}{count}"))
@@ -154,36 +132,32 @@ impl ClusterGroup {
             .expect("a third of the keys belongs to each node")
     }
 
-    /// The node hangs.
+    /// Pauses the node.
     pub fn pause(&mut self, number: usize) {
         self.nodes[number].pause();
         self.hung[number] = true;
     }
 
-    /// The node continues.
+    /// Resumes the node.
     pub fn resume(&mut self, number: usize) {
         self.nodes[number].resume();
         self.hung[number] = false;
     }
 
-    /// The node is gone.
+    /// Kills the node.
     pub fn kill(&mut self, number: usize) {
         self.nodes[number].kill();
         self.hung[number] = true;
     }
 
-    /// A killed node comes back, as what the others know it to be, and without its keys.
+    /// Restarts a killed node, with its old identity and without its keys.
     pub fn restart(&mut self, number: usize) {
         self.nodes[number].restart();
         self.hung[number] = false;
     }
 
-    /// Waits until another node than `old`, whose slots include this one, has taken them over and
-    /// all that are awake know it; its number.
-    ///
-    /// # Panics
-    /// When that does not happen.
-    #[must_use]
+    /// Waits until all running nodes agree that `slot` has another master than `old`. Returns that
+    /// master.
     pub fn until_another_master_than(&self, old: usize, slot: u16) -> usize {
         let mut new = old;
         eventually_blocking("a replica is promoted", AGREE, || {
@@ -198,10 +172,7 @@ impl ClusterGroup {
         new
     }
 
-    /// A replica takes its master's place in good order, and this waits until all know it.
-    ///
-    /// # Panics
-    /// When that does not happen.
+    /// Promotes a replica by a manual failover, and waits until all nodes know it.
     pub fn hand_off_to(&self, replica: usize) {
         until_in_sync(&self.nodes[replica]);
         let id = self.id(replica);
@@ -222,10 +193,7 @@ impl ClusterGroup {
         });
     }
 
-    /// Waits until all nodes that are awake serve all slots.
-    ///
-    /// # Panics
-    /// When they do not.
+    /// Waits until all running nodes report a healthy cluster.
     pub fn until_ok(&self) {
         eventually_blocking("the cluster is well", AGREE, || {
             self.all_awake()
@@ -233,8 +201,7 @@ impl ClusterGroup {
         });
     }
 
-    /// The masters of now, by their numbers.
-    #[must_use]
+    /// The indices of the current masters.
     pub fn masters(&self) -> Vec<usize> {
         let numbers = (0..self.nodes.len()).filter(|number| !self.hung[*number]);
         numbers
@@ -242,8 +209,7 @@ impl ClusterGroup {
             .collect()
     }
 
-    /// The name by which the nodes know this one.
-    #[must_use]
+    /// The node's id.
     pub fn id(&self, number: usize) -> String {
         self.nodes[number].cli(&["CLUSTER", "MYID"])
     }
@@ -258,7 +224,7 @@ impl ClusterGroup {
                 } else {
                     (number + 1) * width - 1
                 };
-                // One by one: Redis 6 knows no ranges.
+                // Redis 6 has no ADDSLOTSRANGE.
                 let slots: Vec<_> = (number * width..=last).map(|slot| slot.to_string()).collect();
                 let command: Vec<_> = ["CLUSTER", "ADDSLOTS"]
                     .into_iter()
@@ -266,7 +232,7 @@ impl ClusterGroup {
                     .collect();
                 node.cli(&command);
             }
-            // Each with each: nobody has to wait for gossip.
+            // Introduce every pair, so that no node has to wait for gossip.
             for other in &self.nodes[..number] {
                 node.cli(&["CLUSTER", "MEET", "127.0.0.1", &other.port().to_string(), &bus(other)]);
             }
@@ -305,7 +271,7 @@ impl ClusterGroup {
         self.nodes.iter().position(|node| self::bus(node) == bus)
     }
 
-    /// Whether everybody who is awake knows that node `owner` has this slot.
+    /// Whether all running nodes know that `owner` has this slot.
     pub(crate) fn all_know(&self, slot: u16, owner: usize) -> bool {
         self.all_awake()
             .all(|node| self.known_master_of(node, slot) == Some(owner))
@@ -324,7 +290,7 @@ impl ClusterGroup {
 /// Whether `first-last` or `slot`, as CLUSTER NODES writes it, has this slot.
 fn covers(range: &str, slot: u16) -> bool {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    // A slot under migration is `[slot->-node]`: no number.
+    // A migrating slot is written as `[slot->-node]`, which does not parse.
     match (first.parse::<u16>(), last.parse::<u16>()) {
         (Ok(first), Ok(last)) => (first..=last).contains(&slot),
         _ => false,

@@ -1,4 +1,4 @@
-//! What stands in the configuration file of a server of the harness.
+//! The configuration file of a test server.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use crate::server::{HARNESS, IS_BEFORE_7, log_file, socket};
 
-/// Lines of redis.conf, beyond what every server of the harness has.
+/// Directives for redis.conf, in addition to the defaults of the harness.
 #[derive(Debug, Default)]
 pub struct Config {
     lines: String,
@@ -14,7 +14,7 @@ pub struct Config {
     role: Role,
 }
 
-/// What the program is started as.
+/// The mode in which redis-server runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     #[default]
@@ -31,7 +31,7 @@ impl Config {
         self
     }
 
-    /// The TCP port speaks TLS, with this certificate and key (PEM files).
+    /// Enables TLS on the TCP port, with these PEM files.
     pub fn tls(&mut self, certificate: &Path, key: &Path) -> &mut Config {
         self.tls_only = true;
         self.set("tls-cert-file", certificate.display())
@@ -39,8 +39,7 @@ impl Config {
             .set("tls-auth-clients", "no")
     }
 
-    /// TLS as with [`Config::tls`], for clients only that show a certificate of this authority (a
-    /// PEM file).
+    /// Like [`Config::tls`], and requires a client certificate from this authority.
     pub fn tls_for_known_clients(&mut self, certificate: &Path, key: &Path, authority: &Path) -> &mut Config {
         self.tls(certificate, key)
             .set("tls-ca-cert-file", authority.display())
@@ -54,7 +53,7 @@ impl Config {
             .set("cluster-config-file", "nodes.conf")
     }
 
-    /// A sentinel, which writes what it learns into its own file.
+    /// Runs the server as a sentinel.
     pub fn sentinel(&mut self) -> &mut Config {
         self.role = Role::Sentinel;
         self
@@ -62,7 +61,7 @@ impl Config {
 
     /// A replica of the server at this port of 127.0.0.1.
     pub fn replica_of(&mut self, port: u16) -> &mut Config {
-        // Synchronized immediately, and without waiting for more replicas to come.
+        // Synchronize at once, without waiting for more replicas.
         self.set("replicaof", format_args!("127.0.0.1 {port}"))
             .set("repl-diskless-sync-delay", 0)
     }

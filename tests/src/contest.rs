@@ -25,9 +25,6 @@ fn now() -> u128 {
 }
 
 /// Acquires locks until the process is killed.
-///
-/// # Panics
-/// If the log cannot be written.
 pub async fn contend(locks: LockManager, log: &Path) {
     let log = File::options().append(true).open(log).unwrap();
     let hold = async |guard: LockGuard| {
@@ -59,7 +56,7 @@ pub async fn contend(locks: LockManager, log: &Path) {
     };
     let caller = async |key: &str, idle_millis: u64| {
         loop {
-            // Some callers hang up.
+            // Some callers are cancelled.
             let patience = if fastrand::u8(..10) == 0 {
                 fastrand::u64(..30)
             } else {
@@ -91,9 +88,6 @@ pub fn disturb(processes: &mut [Owned], start: impl Fn(usize) -> Owned) {
 ///
 /// # Errors
 /// If two leases of a key were valid at the same time, or a later one had a smaller fencing token.
-///
-/// # Panics
-/// If a line has the wrong shape.
 pub fn check(log: &str) -> Result<usize, String> {
     let mut locks: BTreeMap<&str, Vec<Hold>> = BTreeMap::new();
     // The index of each hold that is not released yet.

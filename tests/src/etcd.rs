@@ -20,10 +20,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the folder with `etcd` and `etcdctl`. Its subfolder `old` has an `etcd` from before the
 /// fix for stalled leaders.
-///
-/// # Panics
-/// If `ETCD_BIN` is not set.
-#[must_use]
 pub fn programs() -> PathBuf {
     let folder = std::env::var_os("ETCD_BIN");
     folder.expect("ETCD_BIN is not set; run `cargo xtask etcd`").into()
@@ -50,17 +46,14 @@ struct Member {
     relay_port: u16,
 }
 
-#[allow(clippy::missing_panics_doc, reason = "the type's documentation says it")]
 impl EtcdCluster {
     /// Starts `count` members with these additional flags, and waits for a leader. In a flag,
     /// `CLIENT_URL` stands for the member's URL.
-    #[must_use]
     pub fn start(count: usize, flags: &[&str]) -> Self {
         Self::start_program(&programs().join("etcd"), count, flags)
     }
 
     /// Like [`start`](Self::start), with another version of etcd.
-    #[must_use]
     pub fn start_program(program: &Path, count: usize, flags: &[&str]) -> Self {
         let isolated = Arc::<AtomicU16>::default();
         let member = |_| {
@@ -85,13 +78,11 @@ impl EtcdCluster {
     }
 
     /// Returns the ports for clients.
-    #[must_use]
     pub fn ports(&self) -> Vec<u16> {
         self.members.iter().map(|member| member.client_port).collect()
     }
 
     /// Returns the URLs for clients.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.ports().into_iter().map(url).collect()
     }
@@ -125,7 +116,6 @@ impl EtcdCluster {
     }
 
     /// Returns a running member's process, to pause it.
-    #[must_use]
     pub fn process(&self, index: usize) -> &Owned {
         self.members[index].process.as_ref().unwrap()
     }
@@ -137,7 +127,6 @@ impl EtcdCluster {
     }
 
     /// Returns the value of a metric of a member, or `None` if the member does not reply.
-    #[must_use]
     pub fn metric(&self, index: usize, name: &str) -> Option<f64> {
         let metrics = self.http_get(index, "/metrics")?;
         let value = metrics
@@ -147,7 +136,6 @@ impl EtcdCluster {
     }
 
     /// Waits for a leader, and returns its index.
-    #[must_use]
     pub fn leader(&self) -> usize {
         let mut leader = None;
         eventually_blocking("a leader", START_TIMEOUT, || {
@@ -200,7 +188,6 @@ impl Drop for EtcdCluster {
 }
 
 /// Returns the URL of a port on loopback.
-#[must_use]
 pub fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }

@@ -1,20 +1,17 @@
-//! What clients saw of locks, and whether a lock can have looked like that.
+//! Records the operations of clients on a lock, and checks that they are linearizable.
 //!
-//! Every client writes what it asks for and what it hears into a [`Recorder`]'s file, and a
-//! [`History`] is what all of them wrote about one lock. It is judged by the five models that
-//! Hazelcast's Jepsen tests use ([`Model`]): is there one order of all operations, each at some
-//! moment between its beginning and its end, in which the model allows every one of them?
+//! Each client writes its requests and their outcomes to a [`Recorder`]. A [`History`] has all
+//! operations on one lock. It is valid if they can be ordered, each between its start and its end,
+//! so that a [`Model`] allows every step.
 //!
-//! Three outcomes, as Jepsen has them: done, not done, unknown. What was not done is left out. What
-//! is unknown may have been done, at any time after its beginning, or never.
+//! As in Jepsen, an operation succeeds, fails, or has an unknown outcome. Failed operations are
+//! left out. An unknown one may take effect at any time after its start, or never.
 //!
-//! **Leases.** A Jepsen lock is held until it is released, a lease may end before. So there is one
-//! operation more: the end of a hold that nobody asked for ([`Action::Lose`]). It begins when its
-//! holder last saw the lease valid, because until then nobody else may have held the lock, and ends
-//! when the loss was recorded. A holder who releases has to say, too, when it last saw its lease
-//! valid: there the release begins. A holder whose record stops (it was killed) may lose its lease
-//! at any time after its last record. What an unknown operation left behind may be lost at any time
-//! after it, before the same client is granted the lock again.
+//! Unlike Jepsen's locks, a lease can end without a release ([`Action::Lose`]). That operation
+//! starts when the holder last saw its lease valid, and ends when the loss is recorded. A release
+//! also starts at the last moment when the lease was seen valid. A killed holder may lose its lease
+//! at any time after its last record. A hold that an unknown operation left behind ends before the
+//! same client is granted the lock again.
 
 mod events;
 mod fast;

@@ -57,7 +57,6 @@ impl Violations {
     }
 
     /// Whether there is no violation.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.overlaps.is_empty() && self.decreased.is_empty() && self.repeated.is_empty()
     }
@@ -65,7 +64,6 @@ impl Violations {
 
 /// For each interval that starts while `permits` others are open, returns the time that it shares
 /// with the longest of them.
-#[must_use]
 pub fn overlaps(intervals: &mut [Range<u64>], permits: usize) -> Vec<Range<u64>> {
     intervals.sort_by_key(|interval| interval.start);
     let (mut open, mut found) = (Vec::new(), Vec::new());

@@ -15,10 +15,6 @@ use crate::server::unused_port;
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The folder with `kube-apiserver`, `kube-scheduler`, `kubectl` and `etcd`.
-///
-/// # Panics
-/// If `KUBERNETES_BIN` is not set.
-#[must_use]
 pub fn programs() -> PathBuf {
     let folder = std::env::var_os("KUBERNETES_BIN");
     folder
@@ -40,10 +36,6 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// Starts a server, and waits until it is ready.
-    ///
-    /// # Panics
-    /// With the server's log, if it does not start.
-    #[must_use]
     pub fn start() -> Self {
         let mut server = Self {
             server: None,
@@ -64,7 +56,6 @@ impl ApiServer {
     }
 
     /// Returns the server that the running tests of this process share.
-    #[must_use]
     pub fn shared() -> Arc<Self> {
         static SHARED: Mutex<Weak<ApiServer>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,15 +65,11 @@ impl ApiServer {
     }
 
     /// The port of the API.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
     /// Kills the API server if it runs, starts it, and waits until it is ready.
-    ///
-    /// # Panics
-    /// With the server's log, if it does not start.
     pub fn restart(&mut self) {
         self.server = None;
         let mut command = self.command("kube-apiserver");
@@ -118,9 +105,6 @@ impl ApiServer {
 
     /// Stops both servers, copies the folder `from` of etcd's data over `to`, and starts them. The
     /// live data is in `etcd`.
-    ///
-    /// # Panics
-    /// If the copy fails, or the servers do not start.
     pub fn copy_etcd_data(&mut self, from: &str, to: &str) {
         (self.server, self.etcd) = (None, None);
         if self.path(to).exists() {
@@ -145,7 +129,6 @@ impl ApiServer {
 
     /// Starts a kube-scheduler that campaigns for the Lease `name` through `port`. It renews every
     /// second, and its Lease lasts `seconds`.
-    #[must_use]
     pub fn scheduler(&self, port: u16, namespace: &str, name: &str, seconds: u64) -> Owned {
         let mut command = self.command("kube-scheduler");
         command
@@ -181,10 +164,6 @@ impl ApiServer {
 
     /// Creates a service account that may use all Leases in `default`, and returns its token. Unlike
     /// an administrator, it is subject to RBAC.
-    ///
-    /// # Panics
-    /// If kubectl fails.
-    #[must_use]
     pub fn account_for_leases(&self) -> String {
         let run = |command: &str| self.try_kubectl(&command.split(' ').collect::<Vec<_>>(), "");
         run("create serviceaccount locks").unwrap();
@@ -196,17 +175,12 @@ impl ApiServer {
     }
 
     /// Writes a kubeconfig for an administrator, and returns its path.
-    #[must_use]
     pub fn admin_config(&self, namespace: &str) -> PathBuf {
         self.config(self.port, namespace, None)
     }
 
     /// Writes a kubeconfig, and returns its path. `port` may be that of a proxy. Without a `token`,
     /// the user is an administrator.
-    ///
-    /// # Panics
-    /// If the file cannot be written.
-    #[must_use]
     pub fn config(&self, port: u16, namespace: &str, token: Option<&str>) -> PathBuf {
         let (authority, token) = (
             self.path("certificates/apiserver.crt"),
@@ -225,12 +199,6 @@ impl ApiServer {
     }
 
     /// Runs kubectl as an administrator, with `input` as its standard input. Returns its output.
-    ///
-    /// # Errors
-    /// Its error output, if it fails.
-    ///
-    /// # Panics
-    /// If it cannot be started.
     pub fn try_kubectl(&self, arguments: &[&str], input: &str) -> Result<String, String> {
         let mut command = kubectl(&self.admin_config("default"));
         command

@@ -1,5 +1,6 @@
-//! What the tests share: Redis servers that a test owns and may break, a proxy that loses replies,
-//! waiting for a condition, and fixtures that run one test on every backend.
+//! The test harness: servers that a test owns and may break, a proxy that injects faults, waits
+//! with a deadline, and fixtures that run one test on every backend. Its functions panic if they
+//! fail or time out.
 //!
 //! Nothing here installs anything or leaves anything behind: servers live in a temporary folder,
 //! listen on the loopback address only, and die with the test process however that ends.

@@ -22,9 +22,6 @@ pub struct Completed<T> {
 ///
 /// The calls run concurrently in the caller's task, so they may borrow. The clock is tokio's, which
 /// a test may pause.
-///
-/// # Panics
-/// When `per_second` is 0.
 pub async fn at_rate<F: Future>(per_second: u32, count: u32, call: impl Fn(u32) -> F) -> Vec<Completed<F::Output>> {
     assert!(per_second > 0, "the rate must be at least 1 call a second");
     let (start, call) = (Instant::now(), &call);

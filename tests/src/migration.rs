@@ -1,11 +1,10 @@
-//! The move of a slot from one node of a cluster to another, step by step.
+//! Migrates a slot between two cluster nodes, step by step.
 
 use crate::cluster_group::{AGREE, ClusterGroup};
 use crate::{RedisServer, eventually_blocking};
 
-/// A slot on its way: what is gone from the old node is asked for at the new one (ASK), and several
-/// keys of which one is gone are refused (TRYAGAIN), until the move is finished. It stays open when
-/// dropped.
+/// A slot migration in progress. Until it is finished, the old node replies with ASK for a key that
+/// has moved, and with TRYAGAIN if only some keys of a request have. Dropping it leaves it open.
 #[derive(Debug)]
 pub struct Migration<'a> {
     cluster: &'a ClusterGroup,
@@ -15,11 +14,7 @@ pub struct Migration<'a> {
 }
 
 impl ClusterGroup {
-    /// Opens the move of a slot to node `to`; no key is moved yet.
-    ///
-    /// # Panics
-    /// When a node refuses.
-    #[must_use]
+    /// Starts to migrate a slot to node `to`, without moving a key.
     pub fn migrate(&self, slot: u16, to: usize) -> Migration<'_> {
         let migration = Migration {
             cluster: self,
@@ -28,7 +23,7 @@ impl ClusterGroup {
             to,
         };
         let slot = slot.to_string();
-        // In this order: the new node is ready before the old one sends anybody there.
+        // The new node must be ready before the old one redirects clients to it.
         migration
             .new_node()
             .cli(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &self.id(migration.from)]);
@@ -48,17 +43,16 @@ impl ClusterGroup {
 
 impl Migration<'_> {
     /// The keys of the slot that are still on the old node.
-    #[must_use]
     pub fn keys(&self) -> Vec<String> {
         let slot = self.slot.to_string();
         let keys = self.old_node().cli(&["CLUSTER", "GETKEYSINSLOT", &slot, "10000"]);
         keys.lines().map(str::to_owned).collect()
     }
 
-    /// Moves one key, which need not be there.
+    /// Moves one key, if it exists.
     pub fn move_key(&self, key: &str) {
         let port = self.new_node().port().to_string();
-        // In place of what an earlier life of the new node may have left there.
+        // REPLACE, because the new node may still have the key from before a restart.
         self.old_node()
             .cli(&["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "REPLACE", "KEYS", key]);
     }
@@ -70,13 +64,10 @@ impl Migration<'_> {
         }
     }
 
-    /// Moves what is left, and the slot is the new node's; returns when all know it.
-    ///
-    /// # Panics
-    /// When they do not.
+    /// Moves the remaining keys, assigns the slot, and waits until all nodes know that.
     pub fn finish(self) {
         let (slot, id) = (self.slot.to_string(), self.cluster.id(self.to));
-        // A key may come to the old node until the slot is closed there.
+        // Clients can create keys on the old node until it gives up the slot.
         loop {
             self.move_keys();
             self.new_node().cli(&["CLUSTER", "SETSLOT", &slot, "NODE", &id]);

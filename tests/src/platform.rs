@@ -1,35 +1,25 @@
-//! What differs between Linux and macOS, so that nothing else here has to know it.
+//! The code that differs between Linux and macOS.
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clock that all processes of a machine share, that nobody sets, and that continues while the
-/// machine sleeps.
+/// A monotonic clock that all processes share, and that keeps running during a suspend.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Nanoseconds since the machine was started, the same in every process.
-#[must_use]
 pub fn now() -> u64 {
     let time = clock_gettime(CLOCK);
     u64::try_from(time.tv_sec * 1_000_000_000 + time.tv_nsec).expect("a machine boots at 0")
 }
 
 /// How many threads a process has.
-///
-/// # Panics
-/// When there is no such process.
-#[must_use]
 pub fn threads(process: u32) -> usize {
     threads::count(process)
 }
 
 /// Whether a process that got a SIGSTOP has stopped, with every thread.
-///
-/// # Panics
-/// When there is no such process.
-#[must_use]
 pub fn is_paused(process: u32) -> bool {
     threads::stopped(process)
 }

@@ -14,21 +14,15 @@ use rustix::process::{Pid, Signal};
 
 use crate::eventually_blocking;
 
-/// The longest that a process may take to write a line or to end; far beyond what a loaded machine
-/// needs.
+/// The timeout for a process to write a line or to exit.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A child process of ours: killed and reaped on drop, and by the kernel when the test process
-/// dies.
+/// A child process. It is killed when this is dropped, or when the test process dies.
 #[derive(Debug)]
 pub struct Owned(Child);
 
 impl Owned {
     /// Starts a command made by [`command`].
-    ///
-    /// # Panics
-    /// When the program cannot be started.
-    #[must_use]
     pub fn spawn(command: Command) -> Owned {
         let (reply, child) = mpsc::channel();
         spawner().send((command, reply)).expect("the spawning thread lives");
@@ -37,7 +31,6 @@ impl Owned {
     }
 
     /// The process id.
-    #[must_use]
     pub fn id(&self) -> u32 {
         self.0.id()
     }
@@ -64,7 +57,7 @@ impl Owned {
 
     /// SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) {
-        // Fails when it is gone already, which is what we want.
+        // An error means that it has exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -94,16 +87,12 @@ pub struct Piped {
     written: Arc<Mutex<Vec<String>>>,
     /// Ends with the process's output.
     reader: JoinHandle<()>,
-    /// How many lines [`Piped::line`] has given.
+    /// The number of lines that [`Piped::line`] has returned.
     given: usize,
 }
 
 impl Piped {
     /// Starts a command made by [`command`], with pipes for its standard input and output.
-    ///
-    /// # Panics
-    /// When the program cannot be started.
-    #[must_use]
     pub fn spawn(mut command: Command) -> Piped {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Owned::spawn(command);
@@ -123,10 +112,7 @@ impl Piped {
         }
     }
 
-    /// The next line that it writes; empty when its output has ended.
-    ///
-    /// # Panics
-    /// When it writes none in time.
+    /// Waits for its next line. Returns an empty string when its output has ended.
     pub fn line(&mut self) -> String {
         let mut next = None;
         eventually_blocking("the process writes a line", TIMEOUT, || {
@@ -139,28 +125,18 @@ impl Piped {
     }
 
     /// All lines that it has written.
-    ///
-    /// # Panics
-    /// Never.
-    #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.written.lock().unwrap().clone()
     }
 
     /// Writes a line to its standard input.
-    ///
-    /// # Panics
-    /// When the process does not read any more.
     pub fn write_line(&mut self, line: &str) {
         let input = self.process.child().stdin.as_mut().expect("its input has not ended");
         writeln!(input, "{line}").unwrap();
     }
 
-    /// Ends its standard input, and waits until the process has ended. How it ended, and the lines
-    /// that [`Piped::line`] has not given.
-    ///
-    /// # Panics
-    /// When it does not end in time.
+    /// Closes its standard input, and waits for it to exit. Returns its status and its unread
+    /// lines.
     pub fn finish(mut self) -> (ExitStatus, Vec<String>) {
         drop(self.process.child().stdin.take());
         let mut status = None;
@@ -188,23 +164,21 @@ impl DerefMut for Piped {
     }
 }
 
-/// A command for `program` which, where `setpriv` (util-linux) is installed, asks the kernel to
-/// kill it when this process dies and then becomes the program (the process id stays).
-#[must_use]
+/// A command for `program`. If `setpriv` (util-linux) is installed, the kernel kills the program
+/// when this process dies.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let Some(setpriv) = find_program("setpriv") else {
         return Command::new(program);
     };
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL", "--"]).arg(program);
-    // In a group of its own: the kernel wakes the stopped processes of a group whose shell has
-    // ended.
+    // It gets its own process group, because the kernel resumes the stopped processes of an
+    // orphaned group.
     command.process_group(0);
     command
 }
 
 /// The full path of an installed program.
-#[must_use]
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
@@ -214,8 +188,8 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 
 type Spawn = (Command, mpsc::Sender<std::io::Result<Child>>);
 
-/// The thread that starts all children. The kernel's "parent" is the thread that forked, and a
-/// test's thread ends long before the process does; this one never ends.
+/// The thread that starts all children. The kernel kills a child when the thread that forked it
+/// ends, so this thread never ends.
 fn spawner() -> &'static mpsc::Sender<Spawn> {
     static SPAWNER: OnceLock<mpsc::Sender<Spawn>> = OnceLock::new();
     SPAWNER.get_or_init(|| {

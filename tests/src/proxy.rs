@@ -1,4 +1,4 @@
-//! A TCP proxy in front of a server, which delays, loses, freezes, holds back and cuts.
+//! A TCP proxy that delays, drops and holds back traffic, and cuts connections.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,25 +15,25 @@ use crate::{RedisServer, eventually_blocking};
 mod aim;
 mod link;
 
-/// A proxy on 127.0.0.1, driven by a thread of its own, so that neither a blocked nor a paused
-/// runtime of the test stands in its way. Gone when dropped.
+/// A proxy on 127.0.0.1. It has its own thread, so it keeps working while the test's runtime is
+/// blocked or paused.
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
 }
 
-/// What the proxy's connections look at.
+/// The state that all connections share.
 #[derive(Debug)]
 struct Shared {
     /// Where new connections lead.
     upstream: Mutex<SocketAddr>,
     rules: Mutex<Rules>,
-    /// Wakes those who wait for a thaw, or to be let through.
+    /// Wakes the connections that are frozen or held back.
     changed: Notify,
-    /// Counts the cuts; every connection ends when it moves. Closed when the proxy is dropped.
+    /// The number of cuts. Each change closes all connections, and `u64::MAX` stops the proxy.
     cuts: watch::Sender<u64>,
-    /// What is open: each connection keeps the other half of its entry until both sides are closed.
+    /// The open connections. Each keeps its `Arc` until both sides are closed.
     open: Mutex<Vec<Weak<()>>>,
     /// How many replies were thrown away.
     lost: AtomicUsize,
@@ -77,20 +77,18 @@ struct Rules {
     frozen: bool,
     refusing: bool,
     swallowing: Swallow,
-    /// What clients send on the connections up to this number is held back.
+    /// Requests on the connections up to this number are held back.
     held_back: usize,
     aim: Option<Aim>,
 }
 
 impl Proxy {
     /// Starts a proxy in front of `server`.
-    #[must_use]
     pub fn to(server: &RedisServer) -> Proxy {
         Proxy::to_port(server.port())
     }
 
     /// Starts a proxy in front of a port of 127.0.0.1.
-    #[must_use]
     pub fn to_port(port: u16) -> Proxy {
         let shared = Arc::new(Shared {
             upstream: Mutex::new(address_of(port)),
@@ -132,7 +130,6 @@ impl Proxy {
 
     /// Starts a proxy that puts a port of 127.0.0.1 a round trip of `rtt` away; see
     /// [`Proxy::set_rtt`].
-    #[must_use]
     pub fn with_rtt(port: u16, rtt: Duration) -> Proxy {
         let proxy = Proxy::to_port(port);
         proxy.set_rtt(rtt);
@@ -156,95 +153,79 @@ impl Proxy {
     }
 
     /// `redis://127.0.0.1:<port of the proxy>`
-    #[must_use]
     pub fn url(&self) -> String {
         format!("redis://{}", self.address)
     }
 
     /// The port that clients connect to.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.address.port()
     }
 
-    /// From now on every reply is late by `delay` (requests are not; replies keep their order, and
-    /// do not wait for each other).
+    /// Delays each reply by `delay`. Replies keep their order, and their delays do not add up.
     pub fn delay(&self, delay: Duration) {
         self.rules().delay = delay;
     }
 
-    /// From now on (`true`) the server gets every request and the client gets no reply. Swallowed
-    /// replies never come; so end it with [`Proxy::cut`], or the client takes the next reply for
-    /// the answer to an older request.
+    /// Starts or stops dropping all replies. Call [`Proxy::cut`] afterwards, or the client will
+    /// match later replies with the wrong requests.
     pub fn swallow_replies(&self, swallow: bool) {
         self.rules().swallowing = if swallow { Swallow::Everything } else { Swallow::Nothing };
     }
 
-    /// From now on, until [`Proxy::swallow_replies`], what the server sends and contains `bytes`
-    /// never comes, for instance a message on a channel; everything else does.
+    /// Drops the replies and messages that contain `bytes`, until [`Proxy::swallow_replies`] is
+    /// called.
     pub fn swallow_what_contains(&self, bytes: &str) {
         self.rules().swallowing = Swallow::What(bytes.as_bytes().to_vec());
     }
 
-    /// The server gets the next request that contains `bytes`, for instance the name of a key; the
-    /// connection is cut in place of the reply.
+    /// Forwards the next request that contains `bytes`, and cuts the connection instead of
+    /// forwarding the reply.
     pub fn lose_reply_to(&self, bytes: &str) {
         self.lose_reply_to_the(1, bytes);
     }
 
-    /// As [`Proxy::lose_reply_to`], for the request of this number among those that contain
-    /// `bytes`, counted from 1 and from now on.
+    /// Like [`Proxy::lose_reply_to`], for the `number`th such request, counted from 1.
     pub fn lose_reply_to_the(&self, number: usize, bytes: &str) {
         self.aim_at(number, bytes, Then::LoseReply);
     }
 
-    /// As [`Proxy::lose_reply_to`], and everything is frozen in the same moment, so that what the
-    /// client sends then is under way until [`Proxy::thaw`].
+    /// Like [`Proxy::lose_reply_to`], and also freezes the proxy, so that the client's next
+    /// requests stay in flight until [`Proxy::thaw`].
     pub fn lose_reply_and_freeze(&self, bytes: &str) {
         self.freeze_after_the(1, bytes);
     }
 
-    /// As [`Proxy::lose_reply_and_freeze`], for the request of this number among those that contain
-    /// `bytes`, counted from 1 and from now on.
+    /// Like [`Proxy::lose_reply_and_freeze`], for the `number`th such request, counted from 1.
     pub fn freeze_after_the(&self, number: usize, bytes: &str) {
         self.aim_at(number, bytes, Then::LoseReplyAndFreeze);
     }
 
-    /// As [`Proxy::freeze_after_the`], before the server gets that request.
+    /// Like [`Proxy::freeze_after_the`], but freezes before the server gets that request.
     pub fn freeze_before_the(&self, number: usize, bytes: &str) {
         self.aim_at(number, bytes, Then::FreezeBefore);
     }
 
-    /// Whether nothing passes, see [`Proxy::freeze`].
-    #[must_use]
+    /// Whether the proxy is frozen.
     pub fn is_frozen(&self) -> bool {
         self.rules().frozen
     }
 
     /// How many replies were thrown away so far.
-    #[must_use]
     pub fn lost_replies(&self) -> usize {
         self.shared.lost.load(Ordering::SeqCst)
     }
 
     /// Waits until `count` replies were thrown away. If the server is slow, a client retries on
     /// another connection, and may finish before the proxy has seen the first reply.
-    ///
-    /// # Panics
-    /// When fewer replies are lost within 20 s, or more.
     pub async fn assert_lost_replies(&self, count: usize) {
         let are_lost = async || self.lost_replies() >= count;
         crate::eventually("the replies are lost", Duration::from_secs(20), are_lost).await;
         assert_eq!(self.lost_replies(), count);
     }
 
-    /// How many requests that contain `bytes` (the name of a key; all requests contain the empty
-    /// text) came from clients so far, whether or not the server got them. (It counts reads; so
-    /// requests sent in one go, which wait for no reply of each other, count once.)
-    ///
-    /// # Panics
-    /// When clients have sent more than 64 MiB.
-    #[must_use]
+    /// The number of client requests so far that contain `bytes`, whether or not the server got
+    /// them. Pipelined requests that arrive in one read count once.
     pub fn requests_with(&self, bytes: &str) -> usize {
         let requests = self.shared.requests.lock().unwrap();
         assert!(requests.is_complete(), "too many requests to count");
@@ -255,11 +236,7 @@ impl Proxy {
             .count()
     }
 
-    /// Closes every connection, and returns when nothing can pass through them any more; new ones
-    /// are welcome.
-    ///
-    /// # Panics
-    /// When the proxy's thread does not close them.
+    /// Closes all connections, and waits until they are closed. New ones are still accepted.
     pub fn cut(&self) {
         let cut = std::mem::take(&mut *self.shared.open.lock().unwrap());
         self.shared.cuts.send_modify(|cuts| *cuts += 1);
@@ -268,43 +245,41 @@ impl Proxy {
         });
     }
 
-    /// From now on (`true`) new connections are closed immediately; what is open stays.
+    /// Starts or stops closing new connections at once. Open ones stay.
     pub fn refuse(&self, refuse: bool) {
         self.rules().refusing = refuse;
     }
 
     /// How many connections were refused so far, see [`Proxy::refuse`].
-    #[must_use]
     pub fn refused(&self) -> usize {
         self.shared.refused.load(Ordering::SeqCst)
     }
 
-    /// Nothing passes any more, in either direction, and nothing is lost: see [`Proxy::thaw`].
+    /// Holds back all traffic in both directions, until [`Proxy::thaw`].
     pub fn freeze(&self) {
         self.rules().frozen = true;
     }
 
-    /// What was held back passes, in its order.
+    /// Delivers the traffic that [`Proxy::freeze`] has held back, in order.
     pub fn thaw(&self) {
         self.rules().frozen = false;
         self.shared.changed.notify_waiters();
     }
 
-    /// From now on nothing that clients send on the connections of now reaches the server, until
-    /// [`Proxy::let_through`]; replies and new connections pass.
+    /// Holds back the requests on all current connections, until [`Proxy::let_through`]. Replies
+    /// and new connections pass.
     pub fn hold_back(&self) {
         let mut rules = self.rules();
         rules.held_back = self.connections();
     }
 
-    /// What was held back reaches the server, in its order, also when its client has timed out and
-    /// closed the connection.
+    /// Delivers the requests that were held back, even if their client has closed the connection.
     pub fn let_through(&self) {
         self.rules().held_back = 0;
         self.shared.changed.notify_waiters();
     }
 
-    /// From now on new connections lead to `server`; those of now stay where they are.
+    /// Sends new connections to `server`. Open ones stay where they are.
     pub fn lead_to(&self, server: &RedisServer) {
         self.lead_to_port(server.port());
     }
@@ -315,7 +290,6 @@ impl Proxy {
     }
 
     /// How many connections were made through this proxy so far.
-    #[must_use]
     pub fn connections(&self) -> usize {
         self.shared.accepted.load(Ordering::SeqCst)
     }
@@ -344,14 +318,14 @@ impl Shared {
         self.until(|rules| !rules.frozen).await;
     }
 
-    /// Waits until what came on the connection of this number may pass to the server.
+    /// Waits until requests on this connection may pass.
     async fn until_let_through(&self, number: usize) {
         self.until(|rules| !rules.frozen && number > rules.held_back).await;
     }
 
     async fn until(&self, passes: impl Fn(&Rules) -> bool) {
         loop {
-            // Registered before the look, so that a change in between is not missed.
+            // Register before the check, so that a change in between is not missed.
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
@@ -362,7 +336,7 @@ impl Shared {
         }
     }
 
-    /// What is to happen to this request, once.
+    /// Returns the fault that this request triggers, if any.
     fn takes_aim_at(&self, request: &[u8]) -> Option<Then> {
         let mut rules = self.rules();
         let then = rules.aim.take_if(|aim| aim.is_hit_by(request))?.then;
@@ -380,8 +354,7 @@ async fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
         let Ok((client, _)) = listener.accept().await else {
             continue;
         };
-        // All under one lock with the rule, so that nothing slips through between `refuse` and
-        // `cut`.
+        // The rules stay locked, so that no connection slips in between `refuse` and `cut`.
         let rules = shared.rules();
         if rules.refusing {
             shared.refused.fetch_add(1, Ordering::SeqCst);

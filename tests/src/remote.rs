@@ -36,7 +36,6 @@ impl Topology {
     ];
 
     /// Its name in lower case.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Redis => "redis",
@@ -67,7 +66,6 @@ pub enum Remote {
 
 impl Remote {
     /// Starts the servers. [`Proxy::set_rtt`] says what `rtt` does.
-    #[must_use]
     pub fn start(topology: Topology, rtt: Duration) -> Self {
         let postgres = |database: TestDatabase| Self::Postgres(Proxy::to_port(database.port()), database);
         let remote = match topology {
@@ -86,7 +84,6 @@ impl Remote {
     }
 
     /// The URL for a `LockManager`.
-    #[must_use]
     pub fn url(&self) -> String {
         match self {
             Self::Redis(proxy, _) => proxy.url(),
@@ -98,7 +95,6 @@ impl Remote {
     }
 
     /// One proxy for each server: to count requests, or to inject a fault.
-    #[must_use]
     pub fn proxies(&self) -> &[Proxy] {
         match self {
             Self::Redis(proxy, _) | Self::Postgres(proxy, _) => slice::from_ref(proxy),

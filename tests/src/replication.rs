@@ -6,13 +6,13 @@ use crate::redlock_group::start_all;
 use crate::server::Config;
 use crate::{RedisServer, eventually_blocking};
 
-/// The longest that servers may take to agree; far beyond what a loaded machine needs.
+/// The timeout for replicas to catch up.
 const AGREE: Duration = Duration::from_secs(30);
 
 /// A master with replicas that follow it.
 #[derive(Debug)]
 pub struct Replication {
-    // The replicas go first: they do not look for a master that is gone.
+    // Dropped first, so that they do not try to reconnect to a dead master.
     /// The servers that copy the master.
     pub replicas: Vec<RedisServer>,
     /// The server that is written to.
@@ -20,14 +20,12 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Starts a master with so many replicas, and waits until they are in sync.
-    #[must_use]
+    /// Starts a master with replicas, and waits until they are in sync.
     pub fn start(replicas: usize) -> Replication {
         Replication::start_with(replicas, |_| {})
     }
 
-    /// As [`Replication::start`], with directives of the test's own for all of them.
-    #[must_use]
+    /// Like [`Replication::start`], with additional directives for all servers.
     pub fn start_with(replicas: usize, configure: impl Fn(&mut Config) + Sync) -> Replication {
         let master = RedisServer::start_with(|config| {
             config.set("repl-diskless-sync-delay", 0);
@@ -43,15 +41,12 @@ impl Replication {
     }
 
     /// Waits until every replica has all that the master has.
-    ///
-    /// # Panics
-    /// When they do not get there.
     pub fn until_in_sync(&self) {
         for replica in &self.replicas {
             until_in_sync(replica);
         }
-        // A write, because only one says whether a new replica is told of writes yet; the first may
-        // take a second.
+        // Only a confirmed write proves that a new replica gets writes. The first one may take a
+        // second.
         let count = self.replicas.len().to_string();
         let write = ["PUBLISH", "harness", "in sync"];
         eventually_blocking("the replicas confirm a write", AGREE, || {
@@ -62,9 +57,6 @@ impl Replication {
 }
 
 /// Waits until this replica follows its master.
-///
-/// # Panics
-/// When it does not get there.
 pub fn until_in_sync(replica: &RedisServer) {
     eventually_blocking("the replica follows its master", AGREE, || {
         info(replica, "replication", "master_link_status").as_deref() == Some("up")
@@ -72,19 +64,11 @@ pub fn until_in_sync(replica: &RedisServer) {
 }
 
 /// The first word of ROLE: `master`, `slave` or `sentinel`.
-///
-/// # Panics
-/// When the server does not answer.
-#[must_use]
 pub fn role(server: &RedisServer) -> String {
     server.cli(&["ROLE"]).lines().next().unwrap_or_default().to_owned()
 }
 
 /// A field of INFO.
-///
-/// # Panics
-/// When the server does not answer.
-#[must_use]
 pub fn info(server: &RedisServer, section: &str, field: &str) -> Option<String> {
     let info = server.cli(&["INFO", section]);
     let value = info

@@ -54,7 +54,6 @@ pub struct Counter {
 
 /// The command that returns the counter's value, or nil if `fence` is stale. `hold` identifies the
 /// hold within this process.
-#[must_use]
 pub fn read(counter: &str, fence: u64, hold: u64) -> redis::Cmd {
     step(
         READ,
@@ -66,7 +65,6 @@ pub fn read(counter: &str, fence: u64, hold: u64) -> redis::Cmd {
 
 /// The command that writes `value`, which is the value read plus one. It returns nil if `fence` is
 /// stale.
-#[must_use]
 pub fn write(counter: &str, fence: u64, value: u64) -> redis::Cmd {
     step(WRITE, counter, fence, [&value.to_string(), "stale_writes"])
 }
@@ -80,7 +78,6 @@ fn step(script: &str, counter: &str, fence: u64, arguments: [&str; 2]) -> redis:
 
 impl Resource {
     /// Connects to the server that keeps the counters.
-    #[must_use]
     pub fn connect(url: &str) -> Resource {
         Resource(redis::Client::open(url).unwrap().get_connection().unwrap())
     }

@@ -9,23 +9,22 @@ use crate::{Proxy, RedisServer, eventually_blocking};
 
 /// The name under which the sentinels know the master.
 pub const SERVICE: &str = "mymaster";
-/// The longest that the sentinels may take to agree; far beyond what a loaded machine needs.
+/// The timeout for the sentinels to agree.
 const AGREE: Duration = Duration::from_secs(60);
 
-/// A master with replicas, and sentinels that name another master about 1.5 s after that one is
-/// gone.
+/// A master with replicas and sentinels. A failover takes about 1.5 s.
 #[derive(Debug)]
 pub struct SentinelGroup {
-    // Before the servers: nobody fails over to what is being dropped.
-    /// The processes that watch.
+    // Dropped before the servers, so that they start no failover.
+    /// The sentinels.
     pub sentinels: Vec<RedisServer>,
-    /// All servers, the first master first; none of them changes its place.
+    /// The initial master, and then its replicas. A failover does not change this order.
     pub servers: Vec<RedisServer>,
-    /// None, or those of the sentinels and then those of the servers.
+    /// Empty, or the proxies of the sentinels followed by those of the servers.
     proxies: Vec<Proxy>,
 }
 
-/// What a group is made of.
+/// The options of a [`SentinelGroup`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SentinelSetup<'a> {
     /// How many replicas; 1 unless set.
@@ -40,13 +39,11 @@ pub struct SentinelSetup<'a> {
 
 impl SentinelGroup {
     /// One master, one replica, one sentinel: the fastest to agree.
-    #[must_use]
     pub fn start() -> SentinelGroup {
         SentinelGroup::start_with(SentinelSetup::default())
     }
 
     /// Starts the servers and the sentinels, and waits until they know of each other.
-    #[must_use]
     pub fn start_with(setup: SentinelSetup<'_>) -> SentinelGroup {
         let (replicas, sentinels) = (setup.replicas.unwrap_or(1), setup.sentinels.unwrap_or(1));
         let Replication {
@@ -89,9 +86,8 @@ impl SentinelGroup {
         group
     }
 
-    /// Puts a proxy between clients and each process, which also holds after a failover. The
-    /// processes still reach each other directly.
-    #[must_use]
+    /// Puts a proxy between clients and each process, also after a failover. The processes still
+    /// reach each other directly.
     pub fn behind_proxies(mut self) -> SentinelGroup {
         self.proxies = self.sentinels.iter().chain(&self.servers).map(Proxy::to).collect();
         let (to_sentinels, to_servers) = self.proxies.split_at(self.sentinels.len());
@@ -104,19 +100,16 @@ impl SentinelGroup {
     }
 
     /// The proxies of [`SentinelGroup::behind_proxies`].
-    #[must_use]
     pub fn proxies(&self) -> &[Proxy] {
         &self.proxies
     }
 
     /// `redis+sentinel://127.0.0.1:<port>,…/mymaster`
-    #[must_use]
     pub fn url(&self) -> String {
         self.url_with("", &format!("/{SERVICE}"))
     }
 
     /// The URL with `user:password@` and what follows the last port.
-    #[must_use]
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         let addresses: Vec<_> = self
             .sentinels
@@ -129,47 +122,36 @@ impl SentinelGroup {
     }
 
     /// The number of the server that the first sentinel names as the master.
-    ///
-    /// # Panics
-    /// When it names one that is not of this group.
-    #[must_use]
     pub fn master(&self) -> usize {
         self.named_by(&self.sentinels[0]).expect("a master of this group")
     }
 
     /// The server that the first sentinel names as the master.
-    #[must_use]
     pub fn master_server(&self) -> &RedisServer {
         &self.servers[self.master()]
     }
 
-    /// From now on this replica gets nothing from its master, and may be promoted without it. Only
-    /// as a new master, or restarted, does it copy anybody or is it copied again.
-    ///
-    /// # Panics
-    /// When it does not stop.
+    /// Disconnects a replica from its master until it is promoted or restarted. It can then be
+    /// promoted without the latest writes.
     pub fn cut_off(&self, replica: usize) {
         self.servers[replica].cli(&["CONFIG", "SET", "masteruser", "nobody"]);
         self.servers[replica].cli(&["CONFIG", "SET", "masterauth", "nothing"]);
         eventually_blocking("the replica has lost its master", AGREE, || {
-            // More than once: it may have come back before it had the wrong password.
+            // Repeated, because the replica may have reconnected before it had the wrong password.
             self.master_server().cli(&["CLIENT", "KILL", "TYPE", "replica"]);
             info(&self.servers[replica], "replication", "master_link_status").as_deref() == Some("down")
         });
     }
 
-    /// Kills the master and waits until another server is the master; its number.
+    /// Kills the master, waits for the failover, and returns the new master's index.
     pub fn fail_over(&mut self) -> usize {
         let old = self.master();
         self.servers[old].kill();
         self.until_another_master_than(old)
     }
 
-    /// Waits until all sentinels name the same new master, and it says that it is one; its number.
-    ///
-    /// # Panics
-    /// When they do not.
-    #[must_use]
+    /// Waits until all sentinels agree on a master other than `old`, and it has that role. Returns
+    /// its index.
     pub fn until_another_master_than(&self, old: usize) -> usize {
         let mut new = old;
         eventually_blocking("the sentinels name another master", AGREE, || {
@@ -184,11 +166,7 @@ impl SentinelGroup {
         new
     }
 
-    /// Starts a server that was killed as a replica of the master of now, and waits until it is in
-    /// sync.
-    ///
-    /// # Panics
-    /// When it does not get there.
+    /// Restarts a killed server as a replica of the current master, and waits until it is in sync.
     pub fn restart_as_replica(&mut self, number: usize) {
         let master = self.master_server().port();
         self.servers[number].restart_with(|config| {
@@ -197,8 +175,7 @@ impl SentinelGroup {
         until_in_sync(&self.servers[number]);
     }
 
-    /// Starts a server that was killed as the master it was: a stale one, which the sentinels leave
-    /// as it is for about a minute.
+    /// Restarts a killed master in its old role. The sentinels demote it only after about a minute.
     pub fn restart_as_stale_master(&mut self, number: usize) {
         // They demote it after four of these periods.
         self.debug(&["PUBLISH-PERIOD", "15000"]);
@@ -206,9 +183,6 @@ impl SentinelGroup {
     }
 
     /// Lets the sentinels make a stale master a replica, and waits until it is one.
-    ///
-    /// # Panics
-    /// When they do not.
     pub fn until_demoted(&self, number: usize) {
         self.hurry();
         eventually_blocking("the stale master is a replica", AGREE, || {
@@ -216,11 +190,10 @@ impl SentinelGroup {
         });
     }
 
-    /// The sentinels look and talk more often than they do by default, so that a failover takes two
-    /// seconds rather than ten.
+    /// Shortens the sentinels' periods, so that a failover takes two seconds instead of ten.
     fn hurry(&self) {
-        // A replica whose INFO is older than five periods of PING is not promoted, and INFO is
-        // asked for once a second while the master is down.
+        // A replica whose INFO is older than five PING periods is not promoted. While the master is
+        // down, sentinels request INFO once a second.
         self.debug(&["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200", "PING-PERIOD", "500"]);
         self.debug(&["ASK-PERIOD", "100", "TILT-TRIGGER", "20000", "ELECTION-TIMEOUT", "2000"]);
     }
@@ -257,7 +230,6 @@ impl SentinelGroup {
 
 /// A sentinel that names this proxy as the master, for a link that a test may break. It can neither
 /// see the server's replicas nor fail over.
-#[must_use]
 pub fn sentinel_naming(proxy: &Proxy) -> RedisServer {
     RedisServer::start_with(|config| {
         config.sentinel().set(

@@ -15,45 +15,37 @@ use crate::config::Role;
 use crate::eventually_blocking;
 use crate::process::{Owned, command, find_program};
 
-/// The longest that a server may take to start; far beyond what a loaded machine needs.
+/// The timeout for a server to start.
 const START: Duration = Duration::from_secs(30);
-/// The longest that the harness' own client waits for a reply.
+/// The timeout for the harness's own requests.
 const ANSWER: Duration = Duration::from_secs(10);
-/// What to do without a server.
 const MISSING: &str =
     "redis-server is not installed: `cargo xtask test` says how to install it; or name another in REDIS_SERVER";
-/// The user of the harness' own client, which every server has. So the test may change the default
-/// user, and `CLIENT KILL USER default` hits everybody but the harness.
+/// The harness connects as its own user. A test can therefore change the default user, or kill all
+/// its connections.
 pub(crate) const HARNESS: &str = "harness";
 
 /// A redis-server in a temporary folder, without persistence, on a Unix socket and on a TCP port of
 /// 127.0.0.1. Killed when dropped, or when the test process dies.
 #[derive(Debug)]
 pub struct RedisServer {
-    // Before the folder: the server is gone when its folder is removed.
+    // Declared before the folder, so that the server is killed before its folder is deleted.
     process: Owned,
     port: u16,
-    /// While the server is down, too: others still look for it there, and sentinels give orders.
+    /// Keeps the port reserved while the server is down, because clients and sentinels still
+    /// connect to it.
     _reserved: Vec<UdpSocket>,
     config: Config,
     folder: TempDir,
 }
 
 impl RedisServer {
-    /// Starts a server and waits until it answers.
-    ///
-    /// # Panics
-    /// When there is no redis-server or it does not answer in time, with its log.
-    #[must_use]
+    /// Starts a server, and waits until it replies.
     pub fn start() -> RedisServer {
         RedisServer::start_with(|_| {})
     }
 
-    /// Starts a server with directives of the test's own.
-    ///
-    /// # Panics
-    /// As [`RedisServer::start`].
-    #[must_use]
+    /// Starts a server with additional directives.
     pub fn start_with(configure: impl FnOnce(&mut Config)) -> RedisServer {
         let mut config = Config::default();
         configure(&mut config);
@@ -71,7 +63,7 @@ impl RedisServer {
                     folder,
                 };
             }
-            // Somebody took the port between our look and the server's: try the next one.
+            // Another process may have taken the port since the probe. Then try another one.
             let log = read_log(folder.path());
             let port_was_taken = log.contains("Address already in use");
             assert!(
@@ -82,31 +74,26 @@ impl RedisServer {
     }
 
     /// `redis://127.0.0.1:<port>`
-    #[must_use]
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
     /// The URL with `user:password@` and what follows the port, e.g. `("", "/2")`.
-    #[must_use]
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         format!("redis://{credentials}127.0.0.1:{}{rest}", self.port)
     }
 
     /// `unix:///…`
-    #[must_use]
     pub fn unix_url(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
     /// The Unix socket's path.
-    #[must_use]
     pub fn socket(&self) -> PathBuf {
         socket(self.folder.path())
     }
 
     /// The TCP port.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -126,19 +113,12 @@ impl RedisServer {
         self.process.kill();
     }
 
-    /// Starts it again (killing it first if it lives): same port, same socket, nothing in it.
-    ///
-    /// # Panics
-    /// When it does not come back, with its log.
+    /// Kills the server if it runs, and starts it on the same port and socket without data.
     pub fn restart(&mut self) {
         self.restart_with(|_| {});
     }
 
-    /// As [`RedisServer::restart`], with more directives for this life of the server only: the next
-    /// restart is without them.
-    ///
-    /// # Panics
-    /// As [`RedisServer::restart`].
+    /// Like [`RedisServer::restart`], with directives that last until the next restart.
     pub fn restart_with(&mut self, configure: impl FnOnce(&mut Config)) {
         let mut for_this_life = Config::default();
         configure(&mut for_this_life);
@@ -158,12 +138,8 @@ impl RedisServer {
         }
     }
 
-    /// Runs a command as an administrator over the Unix socket and gives the reply as text: a nil
-    /// is `(nil)`, an array has one element a line.
-    ///
-    /// # Panics
-    /// When the server answers with an error or not at all, with its log.
-    #[allow(clippy::must_use_candidate, reason = "most commands are run for their effect")]
+    /// Runs a command as an administrator, and returns the reply as text. Nil is `(nil)`, and an
+    /// array has one line for each element.
     pub fn cli(&self, command: &[&str]) -> String {
         let mut answer = self.try_cli(command);
         // A sentinel that changes a server's role closes the connections of its clients, ours too.
@@ -180,28 +156,17 @@ impl RedisServer {
         }
     }
 
-    /// As [`RedisServer::cli`], with the server's error as the error.
-    ///
-    /// # Errors
-    /// What the server said, or that it did not answer.
+    /// Like [`RedisServer::cli`], but returns an error instead of panicking.
     pub fn try_cli(&self, command: &[&str]) -> Result<String, String> {
         self.try_session(&[command]).map(|mut replies| replies.remove(0))
     }
 
-    /// As [`RedisServer::try_cli`], for commands that have to come over one connection, one after
-    /// the other.
-    ///
-    /// # Errors
-    /// What the server said to the first that it refused, or that it did not answer.
+    /// Like [`RedisServer::try_cli`], for several commands on one connection.
     pub fn try_session(&self, commands: &[&[&str]]) -> Result<Vec<String>, String> {
         run(&self.socket(), commands).map_err(|error| error.to_string())
     }
 
-    /// A user with exactly these rules of an access control list, and this password. The default
-    /// user stays as it is.
-    ///
-    /// # Panics
-    /// When the server refuses the rules.
+    /// Creates a user with this password and exactly these ACL rules.
     pub fn user(&self, name: &str, password: &str, rules: &[impl AsRef<str>]) {
         let password = format!(">{password}");
         // Before Redis 7, a user without rules has all channels.
@@ -212,13 +177,12 @@ impl RedisServer {
 
     /// Whether it is Redis 6, which has no `SET` with both `NX` and `GET`: the library sends it
     /// scripts.
-    #[must_use]
     pub fn needs_scripts(&self) -> bool {
         self.cli(&["INFO", "server"]).contains("redis_version:6.")
     }
 
-    /// Allows the command that newer servers have for a release, as the guide asks for them. Other
-    /// servers refuse its name.
+    /// Allows the conditional delete of newer servers, as the guide recommends. Older servers
+    /// reject the rule.
     pub fn allow_conditional_delete(&self, user: &str) {
         for command in ["+delifeq", "+delex"] {
             if let Err(error) = self.try_cli(&["ACL", "SETUSER", user, command]) {
@@ -228,27 +192,23 @@ impl RedisServer {
     }
 
     /// The value of a string key.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
         let value = self.cli(&["GET", key]);
         (value != "(nil)").then_some(value)
     }
 
     /// Whether the key is there.
-    #[must_use]
     pub fn exists(&self, key: &str) -> bool {
         self.cli(&["EXISTS", key]) == "1"
     }
 
     /// The time to live of a key; `None` when it is not there, or has none.
-    #[must_use]
     pub fn ttl(&self, key: &str) -> Option<Duration> {
         let milliseconds: i64 = self.cli(&["PTTL", key]).parse().unwrap();
         u64::try_from(milliseconds).ok().map(Duration::from_millis)
     }
 
     /// The number of processes in the queue for the lock of `key`, in the default namespace.
-    #[must_use]
     pub fn queue_length(&self, key: &str) -> usize {
         let lines = self.cli(&["KEYS", &format!("lock:distributed-lock:waiters:{{*}}:{key}")]);
         lines
@@ -257,9 +217,8 @@ impl RedisServer {
             .sum()
     }
 
-    /// The last id from which a fencing token was made, in the default namespace. Moves with every
-    /// acquire that the server carries out.
-    #[must_use]
+    /// The last stream id from which a fencing token was made, in the default namespace. Each
+    /// executed acquire changes it.
     pub fn last_fence_id(&self) -> Option<String> {
         let info = self
             .try_cli(&["XINFO", "STREAM", "lock:distributed-lock:fences"])
@@ -268,8 +227,7 @@ impl RedisServer {
         lines.nth(1).map(str::to_owned)
     }
 
-    /// All keys, sorted. Of database 0.
-    #[must_use]
+    /// All keys of database 0, sorted.
     pub fn keys(&self) -> Vec<String> {
         let mut keys: Vec<String> = self.cli(&["KEYS", "*"]).lines().map(str::to_owned).collect();
         keys.sort();
@@ -277,14 +235,12 @@ impl RedisServer {
     }
 
     /// The server's log.
-    #[must_use]
     pub fn log(&self) -> String {
         read_log(self.folder.path())
     }
 }
 
 /// Where redis-server is installed: `$REDIS_SERVER`, or on the `PATH`.
-#[must_use]
 pub fn installed() -> Option<PathBuf> {
     std::env::var_os("REDIS_SERVER")
         .map(PathBuf::from)
@@ -295,22 +251,16 @@ pub fn installed() -> Option<PathBuf> {
 /// version first would cost each test one more process.
 pub(crate) static IS_BEFORE_7: AtomicBool = AtomicBool::new(false);
 
-/// A TCP port of 127.0.0.1 that nobody listens on, and that no other test gets while this process
-/// lives. Outside the range from which the kernel takes the ports of outgoing connections: there, a
-/// client that reconnects to a dead server can meet itself.
-///
-/// # Panics
-/// When none is free.
-#[must_use]
+/// Reserves a free TCP port of 127.0.0.1 until this process ends. It is below the ephemeral range,
+/// where a client that reconnects to a dead server can connect to itself.
 pub fn unused_port() -> u16 {
     let (port, reservation) = reserved_port(Role::Server);
     std::mem::forget(reservation);
     port
 }
 
-/// A port as [`unused_port`] gives, reserved while the sockets are kept: the UDP port of the same
-/// number stands for it, which no server uses. For a node, nobody listens on the port + 10000
-/// either, where it has its bus.
+/// Reserves a free TCP port by binding the UDP port with the same number. A cluster node also needs
+/// the port + 10000 for its bus.
 fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
     use std::hash::{BuildHasher as _, RandomState};
     let (among, offsets) = match role {
@@ -332,10 +282,10 @@ fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
         .expect("not all ports of 127.0.0.1 are in use")
 }
 
-/// Starts the process and waits until it answers; `false`: it ended, or did not answer in time.
+/// Starts the process and waits until it replies. Returns `false` if it exits or times out first.
 fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> (Owned, bool) {
     let program = installed().expect(MISSING);
-    // What is left of an earlier life must not be taken for signs of this one.
+    // Files from before a restart must not be mistaken for new ones.
     let _ = std::fs::remove_file(socket(folder));
     let _ = std::fs::remove_file(log_file(folder));
     std::fs::write(folder.join("redis.conf"), config.text(folder, port, for_this_life)).unwrap();
@@ -355,7 +305,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
     let mut process = Owned::spawn(command);
     let start = Instant::now();
     while start.elapsed() < START {
-        // NOPERM and the like are answers too, LOADING is none.
+        // PING fails while the server is loading.
         if run(&socket(folder), &[&["PING"]]).is_ok() {
             return (process, true);
         }
@@ -373,7 +323,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
     (process, false)
 }
 
-/// A folder with a short path: a Unix socket's has at most 108 bytes.
+/// Creates a folder with a short path, because a Unix socket's path has at most 108 bytes.
 fn temporary_folder() -> TempDir {
     let builder = || {
         let mut builder = tempfile::Builder::new();
@@ -416,8 +366,8 @@ fn run(socket: &Path, commands: &[&[&str]]) -> redis::RedisResult<Vec<String>> {
     commands.iter().map(|command| reply(command)).collect()
 }
 
-/// Reads again where a read was interrupted: on Linux, one with a timeout is when the process is
-/// stopped and continues.
+/// Retries interrupted reads. On Linux, a read with a timeout is interrupted when the process is
+/// paused and resumed.
 #[derive(Debug)]
 pub struct Uninterrupted<R>(pub R);
 
@@ -453,9 +403,6 @@ impl Drop for RedisServer {
 }
 
 /// Waits until nobody holds `key` (its full name in Redis) any more.
-///
-/// # Panics
-/// When it is still there at the deadline.
 pub fn until_gone(server: &RedisServer, key: &str, deadline: Duration) {
     eventually_blocking(&format!("{key} is gone"), deadline, || !server.exists(key));
 }

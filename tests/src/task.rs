@@ -6,9 +6,6 @@ use tokio::task::JoinHandle;
 
 /// [`tokio::spawn`] with a boxed future. tokio's code for a task is then compiled for each type of
 /// output and not for each call, which was a quarter of a suite's code.
-///
-/// # Panics
-/// Outside a runtime.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let future: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(future);
     tokio::spawn(future)

@@ -1,4 +1,4 @@
-//! Spans and events, as a test looks at them.
+//! Records spans and events for tests.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,8 +10,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// A subscriber that keeps every span and every event, of all levels and all crates. Clones share
-/// what they keep.
+/// A subscriber that records all spans and events. Its clones share the record.
 #[derive(Clone, Debug, Default)]
 pub struct Traces(Arc<Kept>);
 
@@ -26,11 +25,11 @@ struct Kept {
 pub struct Traced {
     /// A span's name.
     pub name: &'static str,
-    /// How grave it is.
+    /// Its level.
     pub level: Level,
-    /// What it says.
+    /// Its fields.
     pub fields: Fields,
-    /// Of an event: the spans that it was in, as they were then, the outermost first.
+    /// For an event, the spans that were entered at that time, the outermost first.
     pub spans: Vec<(&'static str, Fields)>,
 }
 
@@ -45,12 +44,8 @@ thread_local! {
 }
 
 impl Traces {
-    /// What the whole process traces from the first call on: the library has threads of its own,
-    /// which a subscriber of one test's thread would not see. Tests tell theirs apart by their keys
-    /// and the ports of their servers.
-    ///
-    /// # Panics
-    /// When there is another subscriber for the process.
+    /// Installs the global subscriber on the first call. It must be global, because the library has
+    /// its own threads. Tests recognize their own traces by keys and ports.
     pub fn of_process() -> &'static Traces {
         static TRACES: OnceLock<Traces> = OnceLock::new();
         TRACES.get_or_init(|| {
@@ -60,19 +55,13 @@ impl Traces {
         })
     }
 
-    /// The spans that are such.
-    ///
-    /// # Panics
-    /// When `is_wanted` panicked before.
+    /// Returns the matching spans.
     pub fn spans(&self, is_wanted: impl Fn(&Traced) -> bool) -> Vec<Traced> {
         let spans = self.0.spans.lock().unwrap();
         spans.values().filter(|span| is_wanted(span)).cloned().collect()
     }
 
-    /// The events that are such.
-    ///
-    /// # Panics
-    /// When `is_wanted` panicked before.
+    /// Returns the matching events.
     pub fn events(&self, is_wanted: impl Fn(&Traced) -> bool) -> Vec<Traced> {
         let events = self.0.events.lock().unwrap();
         events.iter().filter(|event| is_wanted(event)).cloned().collect()
@@ -81,7 +70,6 @@ impl Traces {
 
 impl Traced {
     /// Whether it is a warning or an error.
-    #[must_use]
     pub fn is_warning(&self) -> bool {
         self.level <= Level::WARN
     }
@@ -99,8 +87,7 @@ impl Traced {
 }
 
 impl Fields {
-    /// The last value of this field; empty where there is none.
-    #[must_use]
+    /// The field's last value, or an empty string.
     pub fn get(&self, name: &str) -> &str {
         let values = self.0.iter().rev();
         values
@@ -110,8 +97,7 @@ impl Fields {
             .unwrap_or_default()
     }
 
-    /// Whether a value has this text in it.
-    #[must_use]
+    /// Whether any value contains this text.
     pub fn say(&self, text: &str) -> bool {
         self.0.iter().any(|(_, value)| value.contains(text))
     }

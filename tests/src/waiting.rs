@@ -1,4 +1,4 @@
-//! Waiting for a condition with a deadline, in place of a fixed sleep.
+//! Waits for a condition with a deadline, instead of a fixed sleep.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockManager};
 
-/// The most by which stalls extend a deadline: a test must be able to fail on any machine.
+/// Stalls extend a deadline by at most this much, so that a test can fail on any machine.
 const MAX_STALL: Duration = Duration::from_secs(20);
-/// The bound for what must happen at once, with room for a busy machine.
+/// The bound for what must happen at once. It allows for a busy machine.
 pub const SOON: Duration = Duration::from_secs(2);
 /// The bound for what only has to happen eventually.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +56,6 @@ pub struct Stopwatch {
 
 impl Stopwatch {
     /// Measures from now on.
-    #[must_use]
     pub fn start() -> Stopwatch {
         Stopwatch {
             stalled_before: stood_still(),
@@ -65,25 +64,23 @@ impl Stopwatch {
     }
 
     /// The time since the start, less [`Stopwatch::stalled`]. Only for upper bounds.
-    #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.start.elapsed().saturating_sub(self.stalled())
     }
 
-    /// Grows with the time waited: each look may cost a request, and many tests wait for seconds.
+    /// Grows with the time waited, because each check may cost a request.
     fn poll_interval(&self) -> Duration {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// Three times what one thread saw: the test, the library and the server each had their own
-    /// delays.
-    #[must_use]
+    /// The time that the machine has stalled. One thread's delays count three times: for the test,
+    /// the library and the server.
     pub fn stalled(&self) -> Duration {
         (3 * stood_still().saturating_sub(self.stalled_before)).min(MAX_STALL)
     }
 }
 
-/// The sum of all delays of a thread that sleeps again and again, since the first call.
+/// The sum of a sleeping thread's late wake-ups since the first call.
 fn stood_still() -> Duration {
     const SLEEP: Duration = Duration::from_millis(10);
     static MICROS: AtomicU64 = AtomicU64::new(0);
@@ -102,9 +99,6 @@ fn stood_still() -> Duration {
 }
 
 /// Awaits `future`, which must take no longer than `bound`, plus any time that the machine stalled.
-///
-/// # Panics
-/// With `what`, when it takes longer; with the time that it took, if it does not take much longer.
 pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
     let start = Stopwatch::start();
     let output = tokio::time::timeout(bound + MAX_STALL, future).await;
@@ -115,11 +109,7 @@ pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output =
     output
 }
 
-/// Waits until two renewals of a lease are confirmed, so that one was sent from now on. Nothing
-/// else makes the remaining time longer.
-///
-/// # Panics
-/// When the lease is lost, or not renewed in time.
+/// Waits for two confirmed renewals, which proves that at least one was sent after this call.
 pub async fn until_renewed(lease: &Lease) {
     let mut last = lease.remaining();
     let mut renewals = 0;
@@ -132,11 +122,8 @@ pub async fn until_renewed(lease: &Lease) {
     .await;
 }
 
-/// Polls `call` until `reached` has ended. A timeout in its place would assume how far a call gets
-/// in that time.
-///
-/// # Panics
-/// When `call` ends first.
+/// Polls `call` until `reached` has ended, and panics if `call` ends first. A timeout would have to
+/// guess how far the call gets.
 pub async fn poll_until(call: impl Future, reached: impl Future<Output = ()>) {
     tokio::select! {
         biased;
@@ -146,9 +133,6 @@ pub async fn poll_until(call: impl Future, reached: impl Future<Output = ()>) {
 }
 
 /// Waits until the backend lists a waiter for `key`.
-///
-/// # Panics
-/// When it does not.
 pub async fn until_waited_for(locks: &LockManager, key: &str) {
     let has_waiter = async || {
         locks

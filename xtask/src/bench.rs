@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: what a lock costs, beside the raw client and other libraries.
+//! `cargo xtask bench`: measures this library beside hand-written locks and other libraries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,10 +53,7 @@ impl Flags {
     }
 }
 
-/// Builds and runs the benchmark, and prints its results.
-///
-/// # Errors
-/// When there is no server, something cannot be built, or no row has that name.
+/// Builds and runs the benchmark.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     if flags.instructions {
         return instructions::run(shell, flags.record);
@@ -136,10 +133,7 @@ fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Ve
     Ok(vec![None])
 }
 
-/// The workspace of the bench as the root's, because that does not know it: format, clippy, tests.
-///
-/// # Errors
-/// When one of them has something to say.
+/// Checks the format, lints and tests of the benchmark, which has its own workspace.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["fmt", "--check", "--manifest-path"]).arg(MANIFEST))?;
     crate::etcd::provide_protoc(shell)?;
@@ -155,8 +149,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(cargo(shell, "test").arg("--locked"))
 }
 
-/// What an earlier run has found must not be taken for something that this one did; what was
-/// downloaded stays.
+/// Deletes the results of an earlier run, but keeps the builds of baselines.
 fn forget(folder: &Path) -> Result<()> {
     let results = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
     for path in results.collect::<std::io::Result<Vec<PathBuf>>>()? {

@@ -1,9 +1,7 @@
-//! `cargo xtask bench --instructions`: how many instructions a call and an expansion take, so that none
-//! becomes slower unnoticed.
+//! `cargo xtask bench --instructions`: detects a call or an expansion that has become slower.
 //!
-//! Counted by callgrind and not timed, in the program's own code only: neither the machine's load
-//! nor its C library makes a difference. Another compiler does, and so the limits say which one
-//! they were recorded with.
+//! Callgrind counts only the instructions in the program's own code, so neither the machine's load
+//! nor its C library matters. The compiler does, so the recorded counts name it.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -14,7 +12,7 @@ use crate::shell::{Shell, find_program};
 
 const MANIFEST: &str = "tests/instructions/Cargo.toml";
 const LIMITS: &str = "tests/instructions/limits.txt";
-/// What is counted: the program, its kind, and how often in the shorter of two runs.
+/// The program, its argument, and the number of iterations in the shorter of two runs.
 const COUNTED: [(&str, &str, u64); 5] = [
     ("call", "alone", 2_000),
     ("call", "guard", 2_000),
@@ -22,13 +20,10 @@ const COUNTED: [(&str, &str, u64); 5] = [
     ("expansion", "plain", 20),
     ("expansion", "full", 20),
 ];
-/// This much more than recorded is too much.
+/// A count may exceed the recorded one by this factor.
 const TOLERANCE: f64 = 1.05;
 
-/// The programs' format, and the counts.
-///
-/// # Errors
-/// As [`run`], and when `cargo fmt` would change something.
+/// Checks the programs' format and their counts.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     let mut format = shell.cargo([
         "fmt",
@@ -43,10 +38,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     run(shell, false)
 }
 
-/// Counts, and compares with what was recorded; or records.
-///
-/// # Errors
-/// When something cannot be built or counted, or takes more instructions than before.
+/// Compares the counts with the recorded ones, or records them.
 pub(crate) fn run(shell: &Shell, record: bool) -> Result<()> {
     if find_program("valgrind").is_none() {
         println!("skipped: valgrind is not installed");
@@ -66,7 +58,7 @@ pub(crate) fn run(shell: &Shell, record: bool) -> Result<()> {
         let path = built.join("release").join(program);
         let once = collected(shell, &path, kind, count)?;
         let twice = collected(shell, &path, kind, 2 * count)?;
-        // The start of the program is in both.
+        // The difference cancels out the program's startup.
         counts.push((format!("{program} {kind}"), twice.saturating_sub(once) / count));
     }
     if record {
@@ -100,8 +92,8 @@ fn collected(shell: &Shell, program: &Path, kind: &str, count: u64) -> Result<u6
     Ok(own_instructions(&profile, &program.display().to_string()))
 }
 
-/// The instructions in the code of `object` itself, in callgrind's profile: the last number of each
-/// line of costs, but for those that follow a `calls=` and are a callee's.
+/// Sums the instructions of `object` itself in a callgrind profile. A cost line that follows
+/// `calls=` belongs to the callee.
 fn own_instructions(profile: &str, object: &str) -> u64 {
     let (mut is_own, mut is_callee, mut sum) = (false, false, 0);
     for line in profile.lines() {
@@ -159,7 +151,6 @@ fn compare(recorded: &str, counts: &[(String, u64)]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    //! What is read, and what is refused.
 
     use super::{compare, own_instructions};
 

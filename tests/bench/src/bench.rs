@@ -1,4 +1,4 @@
-//! What all rows share: options, rounds, and how a variant is run once.
+//! What all rows share: the options, the rounds, and running a worker.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::report::{Failures, Row, save, statistics};
 use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
-/// The longest that one process of a round may take.
+/// The timeout for one worker.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// A median needs a few samples, however long they take.
 const MIN_STEPS: u32 = 5;
@@ -33,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// Whether this row is asked for.
+    /// Whether `--only` selects this row.
     pub(crate) fn wants(&self, row: &str) -> bool {
         self.options.only.as_deref().is_none_or(|only| row.starts_with(only))
     }
@@ -63,13 +63,12 @@ impl Bench {
         Server::start(self.rtt())
     }
 
-    /// The first of two numbers; the second where it has to be quick.
+    /// Returns `quick` with `--quick`, and `full` otherwise.
     pub(crate) fn size<T>(&self, full: T, quick: T) -> T {
         if self.options.quick { quick } else { full }
     }
 
-    /// How many sequential steps of so many round trips to run: `count`, or fewer if the delay
-    /// would add up to more than a few seconds.
+    /// Returns `count`, or fewer if steps of `round_trips` each would take more than a few seconds.
     pub(crate) fn steps(&self, count: u32, round_trips: u32) -> u32 {
         let Some(rtt) = self.rtt() else {
             return count;
@@ -91,8 +90,7 @@ impl Bench {
         Duration::from_millis(self.size(1000, 500)).max(calls)
     }
 
-    /// Runs each variant once in each round. One that fails is left out from then on, and the row
-    /// says so.
+    /// Runs each variant once in each round. A variant that fails is left out of later rounds.
     pub(crate) fn rounds(
         &self,
         row: &mut Row,
@@ -102,7 +100,7 @@ impl Bench {
     ) {
         let rounds = self.rtt().map_or(rounds, |_| rounds.min(MAX_ROUNDS_WITH_RTT));
         for round in 1..=rounds {
-            // There and back, so that none has always the same neighbour.
+            // Alternate the order, so that no variant always follows the same one.
             let mut order = variants.to_vec();
             if round % 2 == 0 {
                 order.reverse();
@@ -168,7 +166,7 @@ impl Measured {
         }
     }
 
-    /// With what one of so many calls has cost the server.
+    /// Adds the server's cost for each of `calls`.
     pub(crate) fn on_server(mut self, used: Usage, calls: f64) -> Measured {
         self.figures.push(("server CPU", used.processor / 1e3 / calls));
         self.figures.push(("reads", used.reads / calls));

@@ -1,4 +1,4 @@
-//! Builds and runs `lock-bench-calls`, with this library and with that of the baseline commit.
+//! Builds and runs `lock-bench-calls`, with this revision of the library or with the baseline.
 
 #[path = "bin/lock-bench-calls/protocol.rs"]
 mod protocol;
@@ -27,7 +27,7 @@ impl Measurement {
         self.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e3)
     }
 
-    /// Combines two processes that ran at the same time. The p99 is that of the slower self.
+    /// Combines two processes that ran at the same time. The p99 is that of the slower one.
     fn merge(self, other: Measurement) -> Measurement {
         Measurement {
             completed: self.completed + other.completed,

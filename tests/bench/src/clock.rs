@@ -1,4 +1,4 @@
-//! Time that all processes of the machine share, and the processor time of this one.
+//! The clock that all processes share, and this process's CPU time.
 
 use rustix::time::{ClockId, Timespec, clock_gettime};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser};
 
-/// Measure what a lock costs, beside the raw client and other libraries
+/// Measure this library beside hand-written locks and other libraries
 #[derive(Parser)]
 pub(crate) enum Command {
     /// Measure all rows except `own-keys` and `postgres`, on the server of REDIS_SERVER

@@ -1,4 +1,4 @@
-//! What the driver asks of a process, and what that answers: a line of JSON each.
+//! The messages between the driver and a worker, one line of JSON each.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::report::Failures;
 
-/// What one process does.
+/// The input of one worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) client: Kind,
@@ -25,7 +25,7 @@ impl Job {
     }
 }
 
-/// The last line of a process that cannot do its job.
+/// The last message of a worker that has failed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Aborted {
     pub(crate) error: String,
@@ -41,11 +41,10 @@ impl Aborted {
     }
 }
 
-/// With which library, and how.
+/// The library, and how it is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// SET NX PX and EVALSHA over one connection; polls each 10 ms. With several servers: asks all,
-    /// waits for all.
+    /// SET NX PX and EVALSHA on one connection. It polls every 10 ms.
     Raw,
     /// The attribute.
     Ours,
@@ -70,28 +69,28 @@ pub(crate) enum Kind {
 pub(crate) enum Task {
     /// One task, one call after the other, on rotating keys.
     Sequential { warm: u32, cycles: u32 },
-    /// Many tasks, each with its own key, for so long.
+    /// Many tasks with a key each.
     OwnKeys { tasks: u32, time: Duration },
-    /// Many tasks, one key, so many calls for each; 0: an empty body.
+    /// Many tasks with one key, which make `each` calls each.
     OneKey {
         tasks: u32,
         each: u32,
         body_microseconds: u64,
     },
-    /// Holds the lock while another process waits for it, so many times.
+    /// Repeatedly releases a lock for which another process waits.
     HandOff { warm: u32, times: u32 },
-    /// The other process.
+    /// The waiter of `HandOff`.
     Wait,
-    /// Holds so many leases for so long.
+    /// Holds leases without using them.
     Renewal { leases: u32, ttl: u64, seconds: u64 },
-    /// Renews so many leases, each by its own EVALSHA, so many times.
+    /// Renews each lease with its own EVALSHA.
     RenewEach { leases: u32, times: u32 },
 }
 
-/// What came out.
+/// The output of one worker.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// Microseconds: of calls, of waits, of hand-offs; what the row is about.
+    /// The measured times, in microseconds.
     pub(crate) samples: Vec<f64>,
     /// Nanoseconds of the monotonic clock: when each body began and ended.
     pub(crate) bodies: Vec<(u64, u64)>,

@@ -1,4 +1,4 @@
-//! The Redis servers of a row, and what they say about themselves.
+//! A Redis server, and its statistics.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ pub(crate) struct Server {
     proxy: Option<Proxy>,
 }
 
-/// What a server has done, since it started or since another moment.
+/// A server's resource usage.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
-    /// Nanoseconds of processor time: with what it takes to read requests and to write answers,
-    /// which the times in `INFO commandstats` leave out.
+    /// CPU time in nanoseconds. Unlike `INFO commandstats`, it includes reading requests and
+    /// writing replies.
     pub(crate) processor: f64,
-    /// How often it has read from a socket. What a client sends in one write is one.
+    /// The number of socket reads. A pipeline counts once.
     pub(crate) reads: f64,
 }
 
@@ -40,7 +40,7 @@ impl Server {
         self.proxy.as_ref().map_or_else(|| self.redis.url(), Proxy::url)
     }
 
-    /// Empty, with all counters at zero.
+    /// Deletes all keys, and resets the counters.
     pub(crate) fn clear(&self) {
         // Requests of the last client may still be in the proxy, and would leave keys behind.
         std::thread::sleep(self.rtt.unwrap_or_default());
@@ -52,10 +52,10 @@ impl Server {
         self.redis.cli(&["CONFIG", "RESETSTAT"]);
     }
 
-    /// What it is and its version, as `cargo xtask test --server` names it.
+    /// Its name and version, in the form of `cargo xtask test --server`.
     pub(crate) fn name(&self) -> Result<String> {
         let info = self.info("server");
-        // Valkey says which version of Redis it stands for, too.
+        // Valkey also reports a `redis_version`.
         let (kind, version) = ["valkey", "redis"]
             .into_iter()
             .find_map(|kind| Some((kind, info.get(&format!("{kind}_version"))?)))
@@ -64,7 +64,6 @@ impl Server {
         Ok(format!("{kind}-{}", release.join(".")))
     }
 
-    /// Since it started.
     pub(crate) fn usage(&self) -> Usage {
         let number = |info: &BTreeMap<String, String>, name: &str| -> f64 {
             info.get(name).and_then(|text| text.parse().ok()).unwrap_or(0.0)
@@ -92,7 +91,6 @@ impl Server {
 }
 
 impl Usage {
-    /// What came after `before`.
     pub(crate) fn since(self, before: Usage) -> Usage {
         Usage {
             processor: self.processor - before.processor,

@@ -1,4 +1,4 @@
-//! A process of the bench, as the driver sees it.
+//! The driver's handle for a worker process.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -58,13 +58,13 @@ impl Worker {
         Ok(())
     }
 
-    /// Lets it begin at this moment.
+    /// Sends the start time.
     pub(crate) fn go(&mut self, moment: u64) -> Result<()> {
         writeln!(self.input, "{moment}")?;
         Ok(self.input.flush()?)
     }
 
-    /// Waits for what came out.
+    /// Waits for its output.
     pub(crate) fn outcome<T: DeserializeOwned>(mut self) -> Result<T> {
         let line = self.line()?;
         serde_json::from_str(&line).with_context(|| format!("no outcome: {line:.200}"))

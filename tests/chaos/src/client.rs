@@ -22,18 +22,18 @@ use tokio::task::JoinSet;
 use crate::flags::Work;
 use crate::protocol::Line;
 
-/// How long leases live without renewal: short, so that faults matter.
+/// The ttl is short, so that faults outlast it.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
-/// How many locks half of the calls want.
+/// The number of hot locks, which get half of the calls.
 pub(crate) const HOT: u64 = 3;
-/// How many locks the others want.
+/// The number of other locks.
 pub(crate) const MANY: u64 = 60;
 
-/// The key of the work that one process leads.
+/// The key of the leader election.
 pub(crate) const LED: u64 = HOT + MANY;
-/// The key that several calls hold at the same time.
+/// The key of the semaphore.
 pub(crate) const EXPORT: u64 = LED + 1;
-/// How many calls may hold it.
+/// The semaphore's permits.
 pub(crate) const PERMITS: u32 = 4;
 
 /// What all tasks of the process share.
@@ -42,7 +42,7 @@ struct Context {
     /// The connection to the counters.
     resource: MultiplexedConnection,
     without_fences: bool,
-    /// Where leases are watched: not where a body may block a thread.
+    /// A separate runtime for watching leases, because bodies may block their threads.
     watchers: Handle,
     /// Numbers the holds of this process.
     next: AtomicU64,
@@ -63,7 +63,7 @@ pub(crate) fn name(key: u64) -> String {
     }
 }
 
-/// Says something to the parent.
+/// Sends a message to the parent.
 fn say(line: &Line) {
     let json = serde_json::to_string(line).unwrap_or_default();
     // A single write, so that a kill cannot tear the line. It fails if the parent is gone.
@@ -77,9 +77,6 @@ fn say(line: &Line) {
 }
 
 /// Runs until standard input ends, and then until all tasks have finished.
-///
-/// # Errors
-/// When the counters are out of reach.
 pub(crate) fn run(work: &Work) -> Result<()> {
     let runtime = |threads| Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let watchers = runtime(1).context("no runtime")?;
@@ -108,7 +105,7 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
     });
     let ended = Arc::clone(&context);
     thread::spawn(move || {
-        // An error is an end too.
+        // A read error also counts as the end of the input.
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         ended.end.store(true, Ordering::SeqCst);
     });
@@ -134,7 +131,8 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
     Ok(())
 }
 
-/// Connects, also to servers that are broken right now; `None`: with what is wrong said.
+/// Connects, and retries while the servers are unavailable. Reports any other error, and returns
+/// `None`.
 async fn connect(url: &str) -> Option<LockManager> {
     loop {
         match LockManager::builder().url(url).default_ttl(TTL).connect().await {

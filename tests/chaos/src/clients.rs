@@ -1,4 +1,4 @@
-//! The client processes, as the parent has them: started, killed, paused, ended.
+//! Starts, kills, pauses and stops the client processes.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ use crate::flags::Plan;
 
 use crate::record::Shared;
 
-/// The longest that a client may take to finish what it is doing: its calls wait 2 s at most,
-/// bodies take 4 s, an acquire may take 5 s to fail, and a shutdown has 4 s.
+/// The timeout for a client to exit. A call waits up to 2 s, an acquire may take 5 s to fail, and a
+/// body and a shutdown take 4 s each.
 const FINISH: Duration = Duration::from_secs(40);
 
 /// All clients of a run.
 pub(crate) struct Clients {
     program: PathBuf,
-    /// The same for all, but for the seed.
+    /// The arguments of every client, except the seed.
     arguments: Vec<String>,
     record: Arc<Shared>,
     seeds: Rng,
@@ -35,15 +35,11 @@ pub(crate) struct Clients {
 struct Client {
     number: u32,
     process: Owned,
-    /// Its end is the client's sign to finish.
+    /// Closing it tells the client to finish.
     input: Option<ChildStdin>,
 }
 
 impl Clients {
-    /// No client yet.
-    ///
-    /// # Errors
-    /// When this program does not know where it is.
     pub(crate) fn new(plan: &Plan, url: &str, resource: &str, seeds: Rng, record: Arc<Shared>) -> Result<Clients> {
         let tasks = plan.tasks.to_string();
         let mut arguments = vec!["client", "--url", url, "--resource", resource, "--tasks", &tasks];
@@ -60,10 +56,7 @@ impl Clients {
         })
     }
 
-    /// Starts one more.
-    ///
-    /// # Errors
-    /// When it has no pipes.
+    /// Starts another client.
     pub(crate) fn start(&mut self) -> Result<()> {
         let mut command = process::command(&self.program);
         command
@@ -90,22 +83,19 @@ impl Clients {
         Ok(())
     }
 
-    /// Kills one of them, and starts another one.
-    ///
-    /// # Errors
-    /// As [`Clients::start`].
+    /// Kills a random client, and starts another one.
     pub(crate) fn kill_one(&mut self, random: &mut Rng) -> Result<()> {
         let Some(victim) = random.choice(0..self.running.len()) else {
             return Ok(());
         };
         let mut victim = self.running.swap_remove(victim);
-        // In this order: or the end of its output would look like a crash.
+        // Record the kill first, or the end of the output would count as a crash.
         self.record.lock().killed(victim.number);
         victim.process.kill();
         self.start()
     }
 
-    /// Pauses one of them for the given time.
+    /// Pauses a random client for `length`.
     pub(crate) fn pause_one(&self, length: Duration, random: &mut Rng) {
         if let Some(sleeper) = random.choice(&self.running) {
             let from = platform::now();
@@ -116,10 +106,7 @@ impl Clients {
         }
     }
 
-    /// Lets all of them finish, and waits until they are gone.
-    ///
-    /// # Errors
-    /// When one does not end.
+    /// Tells all clients to finish, and waits for them to exit.
     pub(crate) fn finish(&mut self) -> Result<()> {
         for client in &mut self.running {
             client.input = None;
@@ -133,7 +120,7 @@ impl Clients {
                 thread::sleep(Duration::from_millis(10));
             }
         }
-        // The last lines of the last one are read by a thread of their own.
+        // Wait for the reader threads to drain the clients' output.
         while self.record.lock().anybody_left() {
             if start.elapsed() > FINISH {
                 bail!("a client's output does not end");

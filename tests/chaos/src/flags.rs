@@ -1,4 +1,4 @@
-//! The command line, as types.
+//! The command line.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use lock_tests::Proxy;
 use crate::servers::{Fault, Topology};
 use crate::{partial, payments, postgres, soak};
 
-/// Break real servers under real processes; print what it cost, and fail if anything was lost for
-/// good.
+/// Inject faults into real servers and client processes, and fail if an update is lost.
 ///
 /// Without a command, the locks are on Redis.
 #[derive(Parser)]
@@ -32,9 +31,9 @@ pub(crate) enum Task {
     Postgres(postgres::Plan),
     /// Break one node, link or row at a time, and check that the others are not harmed
     Partial(partial::Plan),
-    /// Store jobs, run them in worker processes that are killed, and judge what happened
+    /// Enqueue jobs, run them in workers that are killed, and check their order
     Soak(soak::flags::Plan),
-    /// Compare what each step of the queue costs beside few and beside many jobs
+    /// Compare the cost of queue operations with few and with many jobs
     Scale(soak::flags::Scale),
     /// For `cargo xtask payments`, which builds the service
     #[command(hide = true)]
@@ -57,7 +56,7 @@ pub(crate) struct Plan {
     pub(crate) topology: Topology,
     #[command(flatten)]
     pub(crate) distance: Distance,
-    /// The same faults in the same order as a run that printed this seed
+    /// Repeat the faults of the run that printed this seed
     #[arg(long, default_value_t = fastrand::u64(..), hide_default_value = true)]
     pub(crate) seed: u64,
     /// How many client processes
@@ -66,10 +65,10 @@ pub(crate) struct Plan {
     /// How many tasks each client has
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..))]
     pub(crate) tasks: u64,
-    /// The counters check no fencing token; this shows how many updates would be lost then
+    /// Disable the counters' check of fencing tokens, to show how many updates it saves
     #[arg(long)]
     pub(crate) without_fences: bool,
-    /// Only these happen to servers, with commas between them
+    /// Inject only these server faults, with commas between them
     #[arg(long, value_delimiter = ',')]
     pub(crate) faults: Vec<Fault>,
 }
@@ -107,14 +106,14 @@ pub(crate) struct Distance {
 }
 
 impl Distance {
-    /// None without a distance: clients then also meet refused connections, which a proxy turns
-    /// into closed ones.
+    /// Returns no proxy if the round-trip time is zero. Clients then also see refused connections,
+    /// which a proxy would accept and close.
     pub(crate) fn proxy_to(&self, port: u16) -> Option<Proxy> {
         (!self.rtt.is_zero()).then(|| Proxy::with_rtt(port, self.rtt))
     }
 }
 
-/// What a client process needs to know.
+/// The arguments of a client process.
 #[derive(Args)]
 pub(crate) struct Work {
     /// Where the locks are.
@@ -127,7 +126,7 @@ pub(crate) struct Work {
     pub(crate) seed: u64,
     #[arg(long)]
     pub(crate) tasks: u64,
-    /// All of its writes carry the same fencing token.
+    /// Send the same fencing token with all writes.
     #[arg(long)]
     pub(crate) without_fences: bool,
 }

@@ -1,10 +1,8 @@
-//! Breaks real servers under real processes, and counts what it cost: `cargo xtask chaos`.
+//! Injects faults into real servers and client processes: `cargo xtask chaos`.
 //!
-//! Several client processes, each with several tasks, update counters under locks of the real
-//! runtime, while a nemesis kills, pauses, empties, fills and cuts off the servers, and kills and
-//! pauses the clients. The counters are kept on a server that nobody disturbs, which checks fencing
-//! tokens. At the end there is a table; an update that was lost in spite of the fencing tokens, or
-//! a lock that is left over, makes the program fail.
+//! The clients update counters under locks. Meanwhile a nemesis kills, pauses, flushes, fills and
+//! disconnects the servers, and kills and pauses the clients. The counters are on a separate
+//! server, and check fencing tokens. The run fails if an update is lost, or a lock is left over.
 //!
 //! [`partial`], [`payments`], [`postgres`] and [`soak`] have the subcommands.
 

@@ -1,4 +1,4 @@
-//! Who breaks things: one hand for the servers, one for the clients, each with a seed of its own.
+//! Injects faults. One thread breaks the servers and one the clients, each with its own seed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -11,23 +11,22 @@ use crate::clients::Clients;
 use crate::record::Shared;
 use crate::servers::{Fault, Servers};
 
-/// How long things are broken, and how long they are left alone in between; in milliseconds.
+/// The length of a fault, and of the pause between two faults, in milliseconds.
 const BROKEN: std::ops::Range<u64> = 200..4000;
 const CALM: std::ops::Range<u64> = 200..2000;
 
-/// What is shorter than this breaks nothing.
+/// A shorter fault would have no effect.
 const SHORTEST: Duration = Duration::from_millis(200);
 
-/// Until when.
+/// The period in which faults are injected.
 pub(crate) struct Span<'a> {
     start: Instant,
     length: Duration,
-    /// One hand is done, or has failed: the other one stops too.
+    /// Set when one thread has ended, so that the other one stops too.
     stop: &'a AtomicBool,
 }
 
 impl<'a> Span<'a> {
-    /// From now on.
     pub(crate) fn new(length: Duration, stop: &'a AtomicBool) -> Self {
         Span {
             start: Instant::now(),
@@ -36,12 +35,12 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// How long so far.
     pub(crate) fn passed(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// A fault's length: in a short run shorter ones, or there would be few; `None`: it is over.
+    /// Draws the length of the next fault, or returns `None` when the time is up. A short run gets
+    /// shorter faults, so that it still has several.
     fn fault(&self, random: &mut Rng) -> Option<Duration> {
         let left = self.length.saturating_sub(self.passed());
         let drawn = Duration::from_millis(random.u64(BROKEN));
@@ -49,7 +48,7 @@ impl<'a> Span<'a> {
         (!over).then_some(drawn.min(self.length / 5).min(left))
     }
 
-    /// A pause between two faults.
+    /// Sleeps between two faults.
     fn calm(&self, random: &mut Rng) {
         let drawn = Duration::from_millis(random.u64(CALM));
         thread::sleep(
@@ -60,10 +59,7 @@ impl<'a> Span<'a> {
     }
 }
 
-/// Lets these faults happen to servers until the time is over.
-///
-/// # Errors
-/// When a server does not do what it is told.
+/// Injects these faults into the servers until the time is up.
 pub(crate) fn break_servers(
     servers: &mut dyn Servers,
     faults: &[Fault],
@@ -71,7 +67,7 @@ pub(crate) fn break_servers(
     mut random: Rng,
     record: &Shared,
 ) -> Result<()> {
-    // Each kind has its turn before one comes again.
+    // Each kind of fault occurs once before any is repeated.
     let mut turns: Vec<Fault> = Vec::new();
     span.calm(&mut random);
     while let Some(length) = span.fault(&mut random) {
@@ -90,9 +86,6 @@ pub(crate) fn break_servers(
 }
 
 /// Kills and pauses clients until the time is over.
-///
-/// # Errors
-/// When no new client can be started.
 pub(crate) fn break_clients(clients: &mut Clients, span: &Span<'_>, mut random: Rng, record: &Shared) -> Result<()> {
     span.calm(&mut random);
     while let Some(length) = span.fault(&mut random) {

@@ -49,8 +49,6 @@ async fn job(locks: &LockManager, key: &str) -> Result<Option<()>, LockError> {
     Ok(Some(()))
 }
 
-/// # Errors
-/// When a healthy part was harmed, or the faults had no effect.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
     let topology = match plan.topology {
@@ -72,7 +70,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
             Remote::Postgres(..) => !key.starts_with(BLOCKED),
             _ => true,
         };
-        // Asking the cluster blocks, so do that before any lease is held.
+        // Querying the cluster blocks, so do that before any lease is held.
         let healthy: Vec<bool> = (0..2 * LEASES).map(|number| is_healthy(&key(number))).collect();
         let acquire = |number: usize| replicas[number % 2].lock(key(number)).ttl(TTL).acquire();
         let guards = try_join_all((0..LEASES).map(acquire)).await?;

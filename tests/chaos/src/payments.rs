@@ -23,7 +23,7 @@ use lock_tests::{Proxy, RedisServer};
 const RTT: Duration = Duration::from_millis(20);
 const REPLICAS: usize = 3;
 const CLIENTS: usize = 48;
-/// A client hangs up at any moment of a request that books, which takes about so long.
+/// The approximate duration of a request that books. A client may hang up at any time in it.
 const REQUEST_TIME_MS: u64 = 300;
 /// A payment without two receipts after this time is a failure.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -74,7 +74,7 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Prints a row. Returns the number of second bookings and wrong answers.
+/// Prints a row. Returns the number of duplicate bookings and wrong responses.
 fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
     let (database, redis) = (PostgresServer::start(), RedisServer::start());
     database.sql(BOOKINGS);
@@ -190,7 +190,7 @@ impl Clients {
         }
     }
 
-    /// `None`: the client has hung up, the replica is dead, or it has answered with an error.
+    /// Returns `None` if the client hangs up, the replica is dead, or the response is an error.
     fn send(&self, payment: u32) -> Option<String> {
         let now = || {
             SystemTime::now()

@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     distance: Distance,
 }
 
-/// What a client process needs to know.
+/// The arguments of a client process.
 #[derive(Args)]
 pub(crate) struct Work {
     url: String,
@@ -51,8 +51,6 @@ pub(crate) struct Work {
     ttl: Duration,
 }
 
-/// # Errors
-/// When a tied transaction did harm, or too little has happened to tell.
 pub(crate) fn run(plan: &Plan) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("track_commit_timestamp", "on");
@@ -160,7 +158,7 @@ fn counters(server: &PostgresServer) -> Result<Vec<Counter>> {
     server.sql(RESULT).lines().map(read).collect()
 }
 
-/// Zeros mean something only if all counters were used, and the faults did harm to one of them.
+/// A run proves something only if all counters were used, and an untied one has lost updates.
 fn is_conclusive(counters: &[Counter]) -> bool {
     counters.len() == 2 * LEVELS.len() && counters.iter().any(|counter| counter.lost > 0 && counter.late > 0)
 }
@@ -213,8 +211,8 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
         // Half of the leases have a second lock, which comes first.
         let keys = [format!("other {}", fastrand::u32(..50)), counter.clone()];
         let request = locks.lock_all(&keys[fastrand::usize(..2)..]);
-        // Some holders outstay their lease. A random pause hits one at the right moment too seldom
-        // for a short run.
+        // Some holders outlive their lease on purpose. In a short run, a random pause would rarely
+        // cause that.
         let stalls = fastrand::u32(..30) == 0;
         let request = if stalls { request.never_renew() } else { request };
         let guard = request

@@ -1,4 +1,4 @@
-//! What the clients and the nemesis have told so far.
+//! Collects the reports of the clients and the nemesis.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use lock_tests::holds::{Hold, Violations};
 use crate::client::{EXPORT, PERMITS};
 use crate::protocol::Line;
 
-/// How many wrong things are kept word by word.
+/// The number of unexpected errors whose text is kept.
 const KEPT: usize = 20;
 
 /// The record, for all threads of the parent.
@@ -29,30 +29,30 @@ pub(crate) struct Record {
     pub(crate) unknowns: u64,
     pub(crate) unavailable: u64,
     pub(crate) unreleased: u64,
-    /// By cause.
+    /// The number of lost leases, by cause.
     pub(crate) lost: BTreeMap<String, u64>,
     /// Leases that were lost while a body ran.
     losses: Vec<Loss>,
-    /// When clients were paused: which one, from when, until when.
+    /// The client, start and end of each pause.
     pauses: Vec<(u32, u64, u64)>,
     /// The holds that have ended, by key.
     holds: BTreeMap<u64, Vec<Hold>>,
-    /// By kind, servers' and clients'.
+    /// The number of faults of each kind.
     pub(crate) faults: BTreeMap<String, u64>,
-    /// The latest one, for a reader.
+    /// The description of the latest fault.
     pub(crate) latest: String,
-    /// What must not happen, in words.
+    /// The first unexpected errors.
     pub(crate) wrong: Vec<String>,
     pub(crate) wrongs: u64,
     pub(crate) crashed: u64,
     pub(crate) clients: u64,
-    /// Holds whose end was not told yet, by client and hold.
+    /// The key and the hold of each running body, by client and id.
     open: HashMap<(u32, u64), (u64, Hold)>,
-    /// Who was killed.
+    /// The clients that were killed.
     killed: HashSet<u32>,
-    /// Who said that it ends.
+    /// The clients that have announced a normal exit.
     ended: HashSet<u32>,
-    /// Whose output has not ended.
+    /// The clients whose output is still open.
     left: HashSet<u32>,
 }
 
@@ -73,13 +73,12 @@ impl Record {
         violations
     }
 
-    /// A client begins.
     pub(crate) fn started(&mut self, client: u32) {
         self.clients += 1;
         self.left.insert(client);
     }
 
-    /// A client said this.
+    /// Records a client's message. `line` is `None` if `text` did not parse.
     pub(crate) fn heard(&mut self, client: u32, line: Option<Line>, text: &str) {
         match line {
             Some(Line::Got {
@@ -123,17 +122,16 @@ impl Record {
         }
     }
 
-    /// A client is about to be killed.
+    /// Must be called before the client is killed.
     pub(crate) fn killed(&mut self, client: u32) {
         self.killed.insert(client);
     }
 
-    /// A client was paused.
     pub(crate) fn paused(&mut self, client: u32, from: u64, until: u64) {
         self.pauses.push((client, from, until));
     }
 
-    /// From each loss to the end of its body, in nanoseconds, without the time that the client was
+    /// The nanoseconds from each loss to the end of its body, without the time that the client was
     /// paused.
     pub(crate) fn reactions(&self) -> Vec<u64> {
         let reaction = |loss: &Loss| {
@@ -161,12 +159,11 @@ impl Record {
         self.left.remove(&client);
     }
 
-    /// Whether the output of a client has not ended.
     pub(crate) fn anybody_left(&self) -> bool {
         !self.left.is_empty()
     }
 
-    /// Something was broken.
+    /// Records a fault.
     pub(crate) fn struck(&mut self, fault: &str, what: String) {
         *self.faults.entry(fault.to_owned()).or_default() += 1;
         self.latest = what;

@@ -1,5 +1,4 @@
-//! A whole run: servers and clients come up, are broken for some time, are healed, and come to
-//! rest.
+//! One run on Redis: starts servers and clients, injects faults, and checks the result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +20,10 @@ use crate::record::Shared;
 use crate::servers::{self, Servers};
 use crate::table::{self, Findings};
 
-/// How much later than the ttl a key may be gone, because the machine is busy.
+/// A busy machine may expire a key this much later than its ttl.
 const SLACK: Duration = Duration::from_millis(500);
 
-/// Runs it, and prints as it goes; whether everything that must be 0 is.
-///
-/// # Errors
-/// When servers or clients do not do what they are told.
+/// Returns whether the run has passed.
 pub(crate) fn run(plan: &Plan) -> Result<bool> {
     println!("topology {}, seed {}", servers::name_of(&plan.topology), plan.seed);
     let mut seeds = Rng::with_seed(plan.seed);
@@ -60,7 +56,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     Ok(table::report(plan, took, &record, &findings))
 }
 
-/// Two hands break servers and clients, while this one says how it goes.
+/// Runs the two nemesis threads, and prints the progress.
 fn broken_for(
     plan: &Plan,
     servers: &mut dyn Servers,
@@ -105,8 +101,7 @@ fn broken_for(
     })
 }
 
-/// Dropped when one hand is done, by its time, an error or a panic: the other one then begins
-/// nothing new.
+/// Stops the other nemesis thread when this one ends, even by a panic.
 struct StopsBoth<'a>(&'a AtomicBool);
 
 impl Drop for StopsBoth<'_> {
@@ -115,8 +110,7 @@ impl Drop for StopsBoth<'_> {
     }
 }
 
-/// The locks that are still there when each that was held in the end must have been released, or
-/// have expired.
+/// Returns the locks that remain when all should have been released or have expired.
 fn left_over(servers: &dyn Servers) -> Result<Vec<String>> {
     let rest = Instant::now();
     loop {

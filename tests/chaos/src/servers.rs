@@ -1,4 +1,4 @@
-//! The servers of each topology, and what may happen to them.
+//! The servers of each topology, and their faults.
 
 mod cluster;
 pub(crate) mod links;
@@ -19,7 +19,7 @@ pub(crate) use redlock::Redlock;
 pub(crate) use sentinel::Sentinel;
 pub(crate) use single::Single;
 
-/// The longest that servers may take to be well again when everything is healed.
+/// The timeout for servers to recover from a fault.
 const WELL: Duration = Duration::from_secs(60);
 
 /// Where the locks are kept.
@@ -33,9 +33,6 @@ pub(crate) enum Topology {
 
 impl Topology {
     /// Starts its servers, a round trip of `rtt` away from the clients.
-    ///
-    /// # Errors
-    /// When they do not get well.
     pub(crate) fn start(self, rtt: Duration) -> Result<Box<dyn Servers>> {
         Ok(match self {
             Topology::Single => Box::new(Single::start(rtt)),
@@ -46,7 +43,7 @@ impl Topology {
     }
 }
 
-/// What may happen to servers.
+/// A fault of a server, or of the link to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Fault {
     /// Killed, and started without data some time later.
@@ -60,9 +57,9 @@ pub(crate) enum Fault {
     Fill,
     /// Connections are closed, and new ones refused for some time.
     Cut,
-    /// Nothing passes for some time; then what was under way arrives.
+    /// All traffic is held back for some time, and then delivered.
     Freeze,
-    /// Requests of the connections of now arrive some time later.
+    /// Requests on the open connections arrive late.
     HoldBack,
     /// Requests arrive, replies do not.
     LoseReplies,
@@ -70,7 +67,7 @@ pub(crate) enum Fault {
     Delay,
     /// The master is killed, a replica takes over, the old master becomes its replica.
     FailOver,
-    /// A replica takes over in good order.
+    /// A manual failover.
     HandOff,
     /// A slot moves to another master, key by key.
     Migrate,
@@ -90,12 +87,12 @@ pub(crate) fn name_of(value: &impl ValueEnum) -> String {
         .unwrap_or_default()
 }
 
-/// The servers of a topology. Dropped, they are gone.
+/// The servers of one topology. Dropping them kills them.
 pub(crate) trait Servers: Send {
-    /// For the clients.
+    /// The URL for the clients.
     fn url(&self) -> String;
 
-    /// What may happen to them; what stands here more than once happens more often.
+    /// The possible faults. One that is listed twice occurs twice as often.
     fn faults(&self) -> &'static [Fault] {
         &[
             Fault::Kill,
@@ -111,21 +108,13 @@ pub(crate) trait Servers: Send {
         ]
     }
 
-    /// Those after which they may have forgotten locks that are still claimed. Without them, no two
-    /// holds may overlap.
+    /// The faults that can lose held locks. Without them, no two holds may overlap.
     fn forgetful(&self) -> &'static [Fault];
 
-    /// Lets `fault` happen for about `length`, and returns when its cause is over. What it was, for
-    /// a reader.
-    ///
-    /// # Errors
-    /// When a server of ours does not do what it is told.
+    /// Injects `fault` for about `length`. Returns its description when it is over.
     fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String>;
 
-    /// Waits until all of them are well; nothing happens to them any more.
-    ///
-    /// # Errors
-    /// When they do not get well.
+    /// Waits until all servers have recovered.
     fn until_well(&mut self) -> Result<()> {
         Ok(())
     }
@@ -134,11 +123,7 @@ pub(crate) trait Servers: Send {
     fn all(&self) -> Vec<&RedisServer>;
 }
 
-/// The locks that are held, as the servers know them, and how long each is still to live; `None`:
-/// forever.
-///
-/// # Errors
-/// When a server does not answer.
+/// The locks on the servers, each with its ttl if it has one.
 pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duration>)>> {
     let mut locks = Vec::new();
     for server in servers.all() {
@@ -149,7 +134,7 @@ pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duratio
             }
             let left: i64 = ask(&["PTTL", key])?.parse().context("PTTL is a number")?;
             match left {
-                // It has gone meanwhile.
+                // It has expired meanwhile.
                 -2 => {}
                 left => locks.push((key.to_owned(), u64::try_from(left).ok().map(Duration::from_millis))),
             }
@@ -198,13 +183,13 @@ fn end(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault) -> Result<(
     Ok(())
 }
 
-/// A command that the server must carry out.
+/// Runs a command that must succeed.
 fn tell(server: &RedisServer, command: &[&str]) -> Result<()> {
     let reply = server.try_cli(command).map_err(anyhow::Error::msg);
     reply.map(drop).with_context(|| command.join(" "))
 }
 
-/// The first word of ROLE, if the server answers.
+/// The server's role, if it replies.
 fn role(server: &RedisServer) -> Option<String> {
     let reply = server.try_cli(&["ROLE"]).ok()?;
     reply.lines().next().map(str::to_owned)
@@ -216,7 +201,7 @@ fn follows(server: &RedisServer) -> bool {
     info.contains("role:slave") && info.contains("master_link_status:up")
 }
 
-/// Waits for what must come true some time.
+/// Waits until `condition` is true.
 fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     let start = Instant::now();
     while !condition() {
@@ -228,7 +213,6 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     Ok(())
 }
 
-/// Seconds, for a reader.
 fn seconds(length: Duration) -> String {
     format!("{:.1} s", length.as_secs_f64())
 }

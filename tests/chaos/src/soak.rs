@@ -1,6 +1,5 @@
-//! Jobs by the hundred thousand, worker processes that are killed, and a judge of what happened:
-//! `cargo xtask chaos soak`. And what a step of the queue costs with a million jobs:
-//! `cargo xtask chaos scale`.
+//! `cargo xtask chaos soak` runs many jobs in workers that are killed, and checks the result.
+//! `cargo xtask chaos scale` measures queue operations with a million jobs.
 
 pub(crate) mod flags;
 mod functions;

@@ -1,4 +1,4 @@
-//! The table at the end, and the lines until then.
+//! Prints the progress and the results.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,14 +10,13 @@ use lock_tests::resource::Counter;
 use crate::flags::Plan;
 use crate::record::Record;
 
-/// What was found when everything had come to rest.
+/// The state after all clients have exited.
 pub(crate) struct Findings {
     pub(crate) counters: Vec<Counter>,
     pub(crate) holds: Violations,
-    /// What happened after which servers may have forgotten locks: without it, no two holds may
-    /// overlap.
+    /// The injected faults that can make servers lose locks. Without any, no two holds may overlap.
     pub(crate) forgetful: Vec<String>,
-    /// The locks that were still held when a ttl was over since the last client had ended.
+    /// The locks that remained one ttl after the last client had exited.
     pub(crate) left_over: Vec<String>,
 }
 
@@ -116,7 +115,7 @@ fn overlaps(holds: &Violations) -> String {
     }
 }
 
-/// Of times in nanoseconds.
+/// Formats the percentiles of times in nanoseconds.
 fn percentiles(times: &[u64]) -> String {
     let mut times = times.to_vec();
     times.sort_unstable();

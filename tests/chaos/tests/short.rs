@@ -1,4 +1,4 @@
-//! One short run for each topology: it must find nothing, and must have had something to find.
+//! A short run for each topology. It must inject faults, and find no violation.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,10 +10,10 @@
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-/// One at a time: each has up to nine servers and several clients, and measures how they get on.
+/// Serializes the tests, because each has up to nine servers and several clients.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Breaks Redis for some seconds. The seed decides what happens first.
+/// Runs for a few seconds. The seed decides which faults come first.
 fn table_of(topology: &str, seed: u32) -> Table {
     run(&format!(
         "--topology {topology} --seed {seed} --seconds 9 --clients 3 --tasks 6"
@@ -37,7 +37,7 @@ fn run(arguments: &str) -> Table {
 struct Table(String);
 
 impl Table {
-    /// What stands behind the name of this row.
+    /// The value of this row.
     fn row(&self, name: &str) -> &str {
         let row = self.0.lines().find_map(|line| line.strip_prefix(name));
         row.unwrap_or_else(|| panic!("no row `{name}`")).trim_start()
@@ -50,7 +50,7 @@ impl Table {
         digits.parse().unwrap_or_else(|_| panic!("no number: `{name}` {row}"))
     }
 
-    /// Its zeros, and that there were locks and these faults.
+    /// Asserts that there was no violation, in spite of enough load and these faults.
     fn shows_that_nothing_was_lost_in_spite_of(&self, faults: &[&str]) {
         for name in [
             "fences given twice (must be 0)",
@@ -105,7 +105,7 @@ fn rows_that_an_operator_blocks_cost_no_other_lease() {
     assert_eq!(table.number("leases lost on healthy parts (must be 0)"), 0);
 }
 
-/// The program fails if a tied transaction did harm, and also if no other one did.
+/// The program fails if a tied transaction loses an update, and also if no untied one does.
 #[test]
 fn only_transactions_without_a_tie_do_harm_on_postgres() {
     run("postgres --seconds 12 --pgbouncer");

@@ -1,5 +1,5 @@
-//! Stored values and answers of servers, whatever is in them: no panic, every operation ends in
-//! time with a value or an error, and an operator sees of a stored value what is in it.
+//! Fuzzes the servers' replies. Every operation must end in time without a panic, and `inspect`
+//! must return only what a server has sent.
 #![no_main]
 
 mod heard;
@@ -17,7 +17,7 @@ use lock_runtime::{LockError, LockManager};
 use paused::within_5_s;
 use server::Server;
 
-/// A cluster least often: its map of 16,384 slots takes a hundred times as long as everything else.
+/// The cluster is rare, because its 16,384 slots make it a hundred times slower.
 const URLS: [&str; 8] = [
     SINGLE,
     SENTINEL,
@@ -38,11 +38,11 @@ fuzz_target!(|data: &[u8]| {
     let replicas = usize::from(data.ratio(1, 8).unwrap_or_default());
     let steps: [u8; 2] = data.arbitrary().unwrap_or_default();
     let server = Server::new(data.take_rest());
-    // Events are made, fields and all.
+    // With a subscriber, the events' fields are formatted too.
     let (_, _) = heard::during(|| paused::run(session(url, replicas, steps, &server)));
 });
 
-/// An error is as good as a value: it is told apart from a panic and from waiting forever.
+/// Errors are fine. Only a panic or a hang is a failure.
 async fn session(url: &str, replicas: usize, steps: [u8; 2], server: &Server) -> Result<(), LockError> {
     let replicas = if url.starts_with("redlock") { 0 } else { replicas };
     let builder = LockManager::builder().url(url).min_replicas(replicas);
@@ -94,7 +94,7 @@ async fn hold(locks: &LockManager, step: u8) -> Result<(), LockError> {
     within_5_s(guard.release()).await.map(drop)
 }
 
-/// For another holder, with a subscription.
+/// Waits for the lock, which opens a subscription.
 async fn wait(locks: &LockManager) -> Result<(), LockError> {
     let wait = Duration::from_secs(1);
     within_5_s(locks.lock("job").wait(wait).acquire()).await.map(drop)

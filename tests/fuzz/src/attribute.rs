@@ -1,5 +1,4 @@
-//! The attribute on whatever is written: it never panics, and the function is always there
-//! afterwards.
+//! Fuzzes the attribute. It must never panic, and must always emit the function.
 #![no_main]
 #![allow(dead_code, reason = "the modules have more than is called here")]
 
@@ -68,7 +67,7 @@ mod used_variables;
 
 /// Between the options and the function in the input.
 const NEXT: char = '\u{1e}';
-/// Deeper than anybody nests; far deeper than that, the compiler's own parser gives up.
+/// The nesting limit. Much deeper input makes the compiler's own parser give up.
 const DEEPEST: usize = 40;
 
 fuzz_target!(|text: &str| {
@@ -91,7 +90,7 @@ fuzz_target!(|text: &str| {
     }
 });
 
-/// As the attribute's entry, which only puts the errors in front of the function as it was written.
+/// Does what the attribute does, but returns the errors without the function.
 fn attribute(options: TokenStream, item: TokenStream) -> Result<TokenStream, TokenStream> {
     let mut errors = Errors::new();
     let args = args::parse(options, &mut errors);
@@ -104,7 +103,7 @@ fn attribute(options: TokenStream, item: TokenStream) -> Result<TokenStream, Tok
     Ok(expand::expand(&plan, &function))
 }
 
-/// The same function as far as its callers see, with a body that is code if it was code before.
+/// Asserts that the signature is unchanged, and that a valid body stays valid.
 fn must_be_the_function(item: &TokenStream, expansion: TokenStream) {
     let before = head(item.clone()).expect("it was read once");
     let after = head(expansion).expect("the expansion begins as a function does");
@@ -179,7 +178,7 @@ fn head(tokens: TokenStream) -> syn::Result<Head> {
     parse.parse2(opened(tokens))
 }
 
-/// What stands in a group without delimiters, if that is all.
+/// Unwraps a group without delimiters.
 fn opened(tokens: TokenStream) -> TokenStream {
     let mut trees = tokens.clone().into_iter();
     match (trees.next(), trees.next()) {
@@ -209,8 +208,7 @@ fn with_metavariables(tokens: TokenStream) -> TokenStream {
     out.into_iter().collect()
 }
 
-/// Counts what parsers are recursive in, roughly: brackets, and operators in front of an
-/// expression.
+/// Estimates the parser's recursion depth from brackets and prefix operators.
 fn too_deep(text: &str) -> bool {
     let (mut depth, mut deepest, mut run, mut longest) = (0_usize, 0, 0_usize, 0);
     for character in text.chars() {

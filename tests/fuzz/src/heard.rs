@@ -1,4 +1,4 @@
-//! Everything that is logged meanwhile: events, spans, and all of their fields.
+//! Captures the library's spans and events with their fields.
 
 use std::fmt::{Debug, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,7 +7,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-/// Runs `action`; what it gives, and what was logged.
+/// Returns the output of `action`, and what it has logged.
 pub(crate) fn during<T>(action: impl FnOnce() -> T) -> (T, String) {
     let text = Arc::new(Mutex::new(String::new()));
     let output = tracing::subscriber::with_default(Listener(Arc::clone(&text)), action);

@@ -1,4 +1,5 @@
-//! Keys from segments: two different lists never make one key, and the values can be had back.
+//! Fuzzes `Key::from_segments`. Different lists must give different keys, from which the values can
+//! be decoded.
 #![no_main]
 
 use std::fmt;
@@ -18,7 +19,7 @@ fuzz_target!(|text: &str| {
     if one == other {
         assert_eq!(key, other_key);
     } else if key == other_key {
-        // No segment at all and one empty segment: the empty key, which nothing can be locked by.
+        // No segment and one empty segment both give the empty key, which is invalid.
         assert!(Key::new(key.as_str()).is_err(), "{one:?} and {other:?} both make {key}");
     }
     if !one.is_empty() {

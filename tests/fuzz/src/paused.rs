@@ -1,8 +1,8 @@
-//! A runtime of one thread whose clock is paused: what waits for a time-out has it immediately.
+//! A single-threaded runtime with a paused clock, so that timeouts take no time.
 
 use std::time::Duration;
 
-/// Runs to the end; what still runs in the background then is dropped.
+/// Runs `future`, and then drops the background tasks.
 pub(crate) fn run<F: Future>(future: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -12,7 +12,7 @@ pub(crate) fn run<F: Future>(future: F) -> F::Output {
     runtime.block_on(future)
 }
 
-/// What the library promises of everything that asks a server.
+/// The library promises that every operation on a server ends within this time.
 pub(crate) async fn within_5_s<F: Future>(future: F) -> F::Output {
     let promised = Duration::from_secs(5);
     tokio::time::timeout(promised, future)

@@ -1,4 +1,4 @@
-//! Replies as a server may send them: what one of ours would say, or anything at all.
+//! Generates plausible and arbitrary replies.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use libfuzzer_sys::arbitrary::{Result, Unstructured};
 /// Deeper than any reply of ours.
 const DEEPEST: usize = 4;
 
-/// Any reply of the protocol, and now and then no reply at all but bytes.
+/// Any valid reply, or occasionally raw bytes.
 pub(crate) fn any(data: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     push(data, &mut bytes, DEEPEST)?;
@@ -82,7 +82,7 @@ pub(crate) fn bulk(text: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// What a server of ours would say to this command.
+/// A plausible reply to this command.
 pub(crate) fn usual(command: &[Vec<u8>]) -> Vec<u8> {
     let word = |index: usize| command.get(index).map_or(&b""[..], Vec::as_slice);
     let name = String::from_utf8_lossy(word(0)).to_ascii_uppercase();

@@ -1,4 +1,4 @@
-//! Servers that answer as the input says, on a network in memory.
+//! In-memory servers whose replies come from the fuzzer's input.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,7 +27,7 @@ impl Server {
         })))
     }
 
-    /// Whether any reply had a text of which this is true.
+    /// Whether any string in a reply so far satisfies `is`.
     pub(crate) fn has_said(&self, is: impl Fn(&[u8]) -> bool) -> bool {
         self.script().said.iter().any(|reply| texts(reply).any(&is))
     }
@@ -53,7 +53,7 @@ impl Server {
     }
 }
 
-/// Every stretch of a reply between two line ends, and with line ends in it.
+/// Every part of a reply between two line ends, including parts that span lines.
 fn texts(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     let ends = |reply: &[u8]| -> Vec<usize> {
         let found = reply.windows(2).enumerate().filter(|(_, pair)| *pair == b"\r\n");

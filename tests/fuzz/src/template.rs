@@ -1,5 +1,4 @@
-//! Templates: read by the attribute, filled by the runtime. What is read is what was written, and
-//! two different lists of values never make one key.
+//! Fuzzes key templates. Parsing must be lossless, and different values must give different keys.
 #![no_main]
 #![allow(dead_code, reason = "the module has more than is called here")]
 
@@ -40,7 +39,7 @@ fuzz_target!(|text: &str| {
     assert_eq!(values_of(key.as_str(), &parts), one, "{key}");
 });
 
-/// As it was written.
+/// Formats the parts as a template again.
 fn rewritten(parts: &[Part]) -> String {
     let part = |part: &Part| match part {
         Part::Literal(text) => text.replace('<', "<<").replace('>', ">>"),
@@ -52,7 +51,7 @@ fn rewritten(parts: &[Part]) -> String {
     parts.iter().map(part).collect()
 }
 
-/// What was understood of a placeholder, written down again.
+/// Formats a parsed placeholder again.
 fn steps(placeholder: &Placeholder) -> String {
     let mut text = placeholder.root.clone();
     for access in &placeholder.accesses {
@@ -70,7 +69,7 @@ fn plain(text: &str) -> String {
     steps.collect::<Vec<_>>().join(".")
 }
 
-/// As the expansion does it.
+/// Fills in the values as the expansion does.
 fn filled(parts: &[Part], values: &[&str]) -> Key {
     let mut values = values.iter();
     let mut key = Template::new();
@@ -83,7 +82,7 @@ fn filled(parts: &[Part], values: &[&str]) -> Key {
     key.key()
 }
 
-/// The way back: a value ends where the first separator of the text after it stands.
+/// Extracts the values from a key. Each ends at the first separator of the text that follows it.
 fn values_of(key: &str, parts: &[Part]) -> Vec<String> {
     let mut rest = key;
     let mut values = Vec::new();

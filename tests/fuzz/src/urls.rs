@@ -1,5 +1,4 @@
-//! URLs, whatever is in them: connecting never panics, ends in time, and says the password to
-//! nobody.
+//! Fuzzes URLs. Connecting must end in time, without a panic, and without revealing the password.
 #![no_main]
 
 mod heard;
@@ -25,7 +24,8 @@ fuzz_target!(|data: &[u8]| {
     if text.to_lowercase().contains(SECRET) {
         return;
     }
-    // The parser leaves these out, wherever they are: then nobody can say what is a password.
+    // The URL parser strips these characters anywhere, so the password's position would be
+    // ambiguous.
     let left_out: &[char] = if is_list(flags) {
         &['\t', '\r']
     } else {
@@ -66,8 +66,8 @@ async fn connect(builder: LockManagerBuilder) -> Result<(), LockError> {
     Ok(())
 }
 
-/// The URL, where the password stands at a place that is one: after the user's colon, or as a value
-/// of the query. Elsewhere it would be somebody's host or path.
+/// Inserts the password. Returns `None` unless each marker is after the user's colon or in a query
+/// value, because elsewhere it would be a host or a path.
 fn with_password(text: &str) -> Option<String> {
     let mut url = String::new();
     for (index, piece) in text.split(PASSWORD).enumerate() {

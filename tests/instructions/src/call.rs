@@ -1,4 +1,4 @@
-//! So many calls on the in-process backend: `call <kind> <count>`.
+//! Makes calls on the in-memory backend: `call <kind> <count>`.
 
 use std::hint::black_box;
 use std::process::ExitCode;
@@ -21,7 +21,7 @@ async fn pausing(locks: &LockManager, id: u64) -> Result<u64, LockError> {
     Ok(black_box(id))
 }
 
-/// Nobody else wants the lock.
+/// Uncontended calls.
 async fn alone(locks: LockManager, count: u64) -> Result<(), LockError> {
     for number in 0..count {
         locked(&locks, number % 64).await?;
@@ -49,7 +49,6 @@ async fn passed_on(locks: LockManager, count: u64) -> Result<(), LockError> {
     };
     let tasks: Vec<JoinHandle<Result<(), LockError>>> = (0..TASKS).map(|_| tokio::spawn(task(locks.clone()))).collect();
     for task in tasks {
-        // A panic in a task is one here, and the count is none.
         task.await.unwrap_or(Ok(()))?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! So many expansions of the attribute: `expansion <kind> <count>`.
+//! Expands the attribute repeatedly: `expansion <kind> <count>`.
 #![allow(dead_code, reason = "the modules have more than is called here")]
 
 use std::hint::black_box;
@@ -80,7 +80,7 @@ fn input(kind: &str) -> Option<(&'static str, &'static str)> {
     }
 }
 
-/// As the attribute does it, but for the errors: there are none.
+/// Does what the attribute does for valid input.
 fn expanded(options: TokenStream, function: TokenStream) -> Option<TokenStream> {
     let mut errors = Errors::new();
     let args = args::parse(options, &mut errors);

@@ -1,4 +1,4 @@
-//! A database for one test, on a server that tests share: a new server takes a second.
+//! A database for one test. Tests share the server, because starting one takes a second.
 
 use std::ffi::OsString;
 use std::fs;
@@ -26,7 +26,6 @@ pub struct SharedServer(PostgresServer);
 
 impl SharedServer {
     /// Starts the server, which ends when this is dropped.
-    #[must_use]
     pub fn start() -> Self {
         let mut server = PostgresServer::start();
         // Statistics of one test's rows must not choose the next test's query plans.
@@ -38,7 +37,6 @@ impl SharedServer {
 
     /// The environment variables that make test processes use this server, and copy its template
     /// for servers of their own.
-    #[must_use]
     pub fn environment(&self) -> [(&'static str, OsString); 2] {
         [
             (PORT_VARIABLE, self.0.port().to_string().into()),
@@ -58,7 +56,6 @@ pub struct TestDatabase {
 
 impl TestDatabase {
     /// An empty database that clients reach directly.
-    #[must_use]
     #[allow(clippy::new_without_default, reason = "it starts a server")]
     pub fn new() -> Self {
         let name = unique_name();
@@ -73,13 +70,12 @@ impl TestDatabase {
     /// A database that may have the library's schema from an earlier test, with empty tables. That
     /// is much cheaper than a new one. The test must not create or alter anything by SQL of its
     /// own.
-    #[must_use]
     pub fn recycled() -> Self {
         let name = unique_name();
         // Of several tests that see a file, only one can remove it.
         let mut files = fs::read_dir(unused_folder(*PORT)).unwrap().flatten();
         let script = match files.find(|file| fs::remove_file(file.path()).is_ok()) {
-            // With a new name, what is left of the earlier test cannot connect again.
+            // The new name keeps leftover clients of the earlier test from reconnecting.
             Some(file) => format!(
                 r"ALTER DATABASE {old} ALLOW_CONNECTIONS false;
                 SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_get_activity(NULL)
@@ -102,7 +98,6 @@ impl TestDatabase {
     }
 
     /// A database behind a PgBouncer of its own.
-    #[must_use]
     pub fn pooled() -> Self {
         let mut database = Self::new();
         database.pooler = Some(PgBouncer::to_port(*PORT));
@@ -110,25 +105,21 @@ impl TestDatabase {
     }
 
     /// The port of the pooler if there is one, or else that of the server.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.pooler.as_ref().map_or(*PORT, PgBouncer::port)
     }
 
     /// The URL with [`port`](Self::port).
-    #[must_use]
     pub fn url(&self) -> String {
         self.url_at(self.port())
     }
 
     /// The URL without the pooler.
-    #[must_use]
     pub fn direct_url(&self) -> String {
         self.url_at(*PORT)
     }
 
     /// The URL with the port of a proxy.
-    #[must_use]
     pub fn url_at(&self, port: u16) -> String {
         url(port, &self.name)
     }
@@ -151,8 +142,8 @@ impl Drop for TestDatabase {
     }
 }
 
-/// Has an empty file for each database of the server at `port` that can be recycled. A table would
-/// cost each test a connection.
+/// The folder with an empty file for each database that can be recycled. A table would cost each
+/// test a connection.
 fn unused_folder(port: u16) -> PathBuf {
     TEMPLATE.with_file_name(format!("unused-{port}"))
 }

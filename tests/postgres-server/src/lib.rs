@@ -1,5 +1,5 @@
-//! PostgreSQL and PgBouncer that a test owns and may break. A crate of its own, because the
-//! library's unit tests need it, too.
+//! PostgreSQL and PgBouncer servers that a test owns and may break. This is a separate crate,
+//! because the library's unit tests need it too.
 //!
 //! `POSTGRES_BIN` names the folder with the programs of another version.
 

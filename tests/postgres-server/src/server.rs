@@ -1,4 +1,4 @@
-//! The two servers. The role `shop` is no superuser, and owns the database `shop`.
+//! PostgreSQL and PgBouncer. The role `shop` owns the database `shop`, and is not a superuser.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -37,7 +37,6 @@ pub struct PostgresServer(Service);
 impl PostgresServer {
     /// Starts a server that does not flush its disk. A killed process still loses what it has not
     /// written.
-    #[must_use]
     pub fn start() -> Self {
         let service = Service::new();
         output(service.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
@@ -55,7 +54,6 @@ impl PostgresServer {
     }
 
     /// Starts a standby of this server.
-    #[must_use]
     pub fn standby(&self) -> Self {
         let service = Service::new();
         let arguments = format!(
@@ -69,25 +67,21 @@ impl PostgresServer {
     }
 
     /// The URL of the database `shop`.
-    #[must_use]
     pub fn url(&self) -> String {
         url(self.port(), "shop")
     }
 
     /// The URL with the port of a proxy.
-    #[must_use]
     pub fn url_at(&self, port: u16) -> String {
         url(port, "shop")
     }
 
     /// The TCP port.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.0.port
     }
 
     /// The folder with the Unix socket, and with the folder `data`.
-    #[must_use]
     pub fn folder(&self) -> PathBuf {
         self.0.folder.clone()
     }
@@ -105,7 +99,6 @@ impl PostgresServer {
     }
 
     /// A command for the `psql` of the server's version, without arguments.
-    #[must_use]
     pub fn psql() -> Command {
         Command::new(find_program("psql"))
     }
@@ -151,7 +144,6 @@ pub struct PgBouncer(Service);
 
 impl PgBouncer {
     /// Starts it in front of all databases of `server`, for the roles `shop` and `limited`.
-    #[must_use]
     pub fn to(server: &PostgresServer) -> Self {
         Self::to_port(server.port())
     }
@@ -178,13 +170,11 @@ impl PgBouncer {
     }
 
     /// The TCP port.
-    #[must_use]
     pub fn port(&self) -> u16 {
         self.0.port
     }
 
     /// The URL of the database `shop`.
-    #[must_use]
     pub fn url(&self) -> String {
         url(self.port(), "shop")
     }

@@ -1,5 +1,5 @@
-//! A server process with its folder and its port. All three end with the test process, however that
-//! ends.
+//! A server process with its folder and port. All three are cleaned up even if the test process is
+//! killed.
 
 use std::fs::{self, File};
 use std::net::{TcpStream, UdpSocket};
@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process,
 /// Neither PostgreSQL nor PgBouncer runs as root.
 const NOBODY: u32 = 65_534;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Waits until its input is closed. A server in a static is never dropped, and a killed test drops
-/// nothing.
+/// A script that stops the server and deletes its folder when its input closes. `Drop` would miss a
+/// server in a static, and a killed test.
 const CLEAN_UP: &str = r#"read -r _
 if pid=$(cat "$1/pid"); then
     kill -CONT $pid $(pgrep -P $pid); kill -QUIT $pid

@@ -1,4 +1,4 @@
-//! Many seeds: on several threads, with a word now and then, and a table in the end.
+//! Runs many seeds on several threads, and summarizes them.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::observer::Tally;
 use crate::{Outcome, run};
 
-/// How often there is a line about the progress.
+/// How often the progress is reported.
 const PROGRESS: Duration = Duration::from_secs(5);
 
 /// How many servers a seed's run has.
@@ -17,28 +17,28 @@ const PROGRESS: Duration = Duration::from_secs(5);
 pub enum Servers {
     /// One for even seeds, five for odd ones.
     Both,
-    /// So many.
+    /// The same number for all seeds.
     Always(usize),
 }
 
 /// Seeds to run.
 pub struct Batch {
-    /// From the first to behind the last.
+    /// The seeds.
     pub seeds: Range<u64>,
     /// How many servers each has.
     pub servers: Servers,
-    /// On how many threads.
+    /// The number of threads.
     pub threads: usize,
 }
 
-/// What came out.
+/// The results of a batch.
 #[derive(Default)]
 pub struct Summary {
-    /// So many seeds were run.
+    /// The number of seeds that were run.
     pub seeds: u64,
-    /// What happened in them.
+    /// The sum of their counts.
     pub tally: Tally,
-    /// The runs in which something was wrong.
+    /// The runs that had a violation.
     pub wrong: Vec<Outcome>,
     /// How long all of it took.
     pub took: Duration,
@@ -47,7 +47,6 @@ pub struct Summary {
 
 impl Servers {
     /// How many servers the run of a seed has.
-    #[must_use]
     pub fn of(self, seed: u64) -> usize {
         match self {
             Self::Both if seed.is_multiple_of(2) => 1,
@@ -58,7 +57,7 @@ impl Servers {
 }
 
 impl Batch {
-    /// Runs them until something is wrong; `progress` is told a line now and then.
+    /// Runs the seeds until one has a violation. `progress` is called every few seconds.
     pub fn run(&self, progress: impl Fn(String) + Sync) -> Summary {
         let began = Instant::now();
         let (next, stop) = (AtomicU64::new(self.seeds.start), AtomicBool::new(false));
@@ -122,7 +121,6 @@ impl fmt::Display for Summary {
         writeln!(f, "  {:<40} {:>12}", "leases lost, all reasons", lost)?;
         writeln!(f, "  {:<40} {:>12}", "violations", self.wrong.len())?;
         let millis = self.took.as_secs_f64() * 1_000.0;
-        #[allow(clippy::cast_precision_loss, reason = "for people")]
         let each = millis / self.seeds.max(1) as f64;
         writeln!(f, "  {:<40} {:>12.0?}", "simulated time", self.simulated)?;
         write!(f, "  {:<40} {:>9.1} ms", "time for a seed", each)?;

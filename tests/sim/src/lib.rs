@@ -1,13 +1,13 @@
-//! The real runtime and the real client library in a simulated world: one seed, one run, again and
-//! again the same.
+//! A deterministic simulation of the real runtime and the real Redis client. A seed always produces
+//! the same run.
 //!
 //! - [`server`]: a Redis server, which runs the library's Lua scripts.
-//! - [`conformance`]: what holds that server to the answers of a real one.
-//! - [`plan`]: from a seed to everything that a run leaves to chance.
-//! - [`world`]: hosts and links (turmoil), machines that can be paused, faults.
-//! - [`program`]: what the client processes do with the real library.
-//! - [`observer`]: sees everything at the true time, and judges.
-//! - [`run`](mod@run): one seed from its plan to its verdict.
+//! - [`conformance`]: compares that server with a real one.
+//! - [`plan`]: derives a run's parameters and faults from its seed.
+//! - [`world`]: the hosts and the network (turmoil), and the faults.
+//! - [`program`]: the workload of the client processes.
+//! - [`observer`]: checks the invariants, with access to all state.
+//! - [`run`](mod@run): runs one seed.
 
 pub mod batch;
 pub mod conformance;

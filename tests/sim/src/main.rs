@@ -7,7 +7,7 @@ use clap::Parser;
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::run;
 
-/// Runs the lock library in a simulated world, a seed at a time; the first violation ends it
+/// Runs the library in a deterministic simulation, and stops at the first violation
 #[derive(Parser)]
 struct Flags {
     /// How many seeds to run

@@ -1,4 +1,4 @@
-//! Makes the plan of a run from its seed: everything that is left to chance.
+//! Derives the parameters and faults of a run from its seed.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -34,12 +34,12 @@ pub struct Plan {
     pub rates: Vec<i64>,
     /// How far each server's clock is ahead, in microseconds.
     pub ahead: Vec<i64>,
-    /// True if clocks or data are worse than the library promises to bear. Then overlaps are
-    /// counted, and are no violations.
+    /// True if clock drift or data loss exceed what the library tolerates. Overlaps are then
+    /// counted, but are not violations.
     pub beyond: bool,
     /// The faults, in the order of time.
     pub faults: Vec<Fault>,
-    /// The machines whose leases no fault concerns. They must lose none.
+    /// The machines that no fault affects. They must not lose a lease.
     pub spared: Range<usize>,
     /// A bug that the servers put into the scripts. Only tests set one.
     pub patch: Option<Patch>,
@@ -97,8 +97,8 @@ pub enum Kind {
     Jump(usize, i64),
 }
 
-/// The library sends other requests to each of them. The first two have a conditional delete, each
-/// its own. The third one needs a script for a release, and the last one also for an acquire.
+/// The library uses different commands with each. The first two have their own conditional delete.
+/// The third needs a script to release, and the last also to acquire.
 const VERSIONS: [Version; 4] = [
     Version::VALKEY_9_1,
     Version::REDIS_8_6,
@@ -106,12 +106,11 @@ const VERSIONS: [Version; 4] = [
     Version::REDIS_6_2,
 ];
 
-/// The largest rate of a clock within the drift that leases allow for, which is a hundredth.
+/// The largest clock drift that stays within the 1 % that leases tolerate, in millionths.
 const WITHIN: i64 = 9_000;
 
 impl Plan {
     /// The plan of a seed, for one server or several.
-    #[must_use]
     pub fn new(seed: u64, servers: usize) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x5eed_0000_0000_0000);
         let beyond = rng.u32(..12) == 0;
@@ -160,7 +159,6 @@ impl Plan {
 
     /// A plan in which only a part fails: the link of one machine to a single server, or a minority
     /// of several servers. That minority fails from the start, so no lease depends on it.
-    #[must_use]
     pub fn partial(seed: u64, servers: usize) -> Self {
         let (mut plan, mut rng) = (Self::new(seed, servers), Rng::with_seed(seed));
         (plan.beyond, plan.rates, plan.chaos) = (false, vec![0; servers], millis(5_000));
@@ -185,14 +183,13 @@ impl Plan {
     }
 
     /// The longest lease of the run.
-    #[must_use]
     pub fn longest(&self) -> Duration {
         self.ttls.iter().copied().max().unwrap_or_default()
     }
 
-    /// Adds three times: a machine reaches only just a majority of the servers, and some of these
-    /// lose their data. Then these and the other servers are a majority without its lease, so a
-    /// server must not vote for some time after it lost its data.
+    /// Adds this scenario three times: a machine reaches a bare majority, and some of those servers
+    /// lose their data. Without the delayed restart, they could form a second majority with the
+    /// others.
     fn a_bare_majority_forgets(&mut self, rng: &mut Rng, minority: usize) {
         let longest = u64::try_from(self.longest().as_millis()).unwrap_or(1_000);
         for _ in 0..3 {

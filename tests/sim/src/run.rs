@@ -1,4 +1,4 @@
-//! One seed, from its plan to its verdict.
+//! Runs one seed.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -9,20 +9,20 @@ use crate::observer::Tally;
 use crate::plan::Plan;
 use crate::world::World;
 
-/// How a run went.
+/// The result of a run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// Its seed.
     pub seed: u64,
     /// How many servers it had.
     pub servers: usize,
-    /// What happened how often.
+    /// The number of events of each kind.
     pub tally: Tally,
-    /// What was wrong; empty: nothing.
+    /// The violations.
     pub violations: Vec<String>,
-    /// Over all that happened: the same for the same seed.
+    /// The hash of the trace. It is the same for the same seed.
     pub hash: u64,
-    /// How many things happened.
+    /// The number of lines in the trace.
     pub events: u64,
     /// How long it took in the simulated world.
     pub simulated: Duration,
@@ -30,14 +30,12 @@ pub struct Outcome {
     pub patched: bool,
 }
 
-/// Runs a seed. `printed`: everything that happens goes to standard output.
-#[must_use]
+/// Runs a seed. With `printed`, the trace goes to standard output.
 pub fn run(seed: u64, servers: usize, printed: bool) -> Outcome {
     run_plan(&Plan::new(seed, servers), printed)
 }
 
 /// Runs a plan.
-#[must_use]
 pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
     listen_for_panics();
     let mut outcome = Outcome {
@@ -77,11 +75,11 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
 }
 
 thread_local! {
-    /// The panics of this thread's run; `None`: none is under way.
+    /// The panics during this thread's run, or `None` outside a run.
     static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
-/// Tasks catch their panics; but one that nobody reports is a defect, too.
+/// Records panics, because a task swallows its panic if nobody awaits it.
 fn listen_for_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

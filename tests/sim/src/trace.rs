@@ -1,10 +1,9 @@
-//! What happened in a run, as lines, and a hash over all of them: two runs of one seed must have
-//! the same.
+//! The trace of a run, and its hash, which proves that a seed is deterministic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The lines of a run. Random tokens have no place in it: they are numbered as they appear.
+/// The events of a run. Random tokens are replaced by numbers, in order of appearance.
 pub struct Trace {
     hash: u64,
     lines: u64,
@@ -13,8 +12,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty one; `printed`: each line goes to standard output as well.
-    #[must_use]
+    /// With `printed`, each line also goes to standard output.
     pub fn new(printed: bool) -> Self {
         Self {
             // FNV-1a: the same on every machine and with every toolchain.
@@ -37,7 +35,7 @@ impl Trace {
         }
     }
 
-    /// A short name for a random text, the same one for the same text.
+    /// Returns a stable short name for a random token.
     pub fn token(&mut self, text: &[u8]) -> String {
         let next = self.tokens.len();
         let number = *self.tokens.entry(text.to_vec()).or_insert(next);
@@ -45,7 +43,6 @@ impl Trace {
     }
 
     /// The hash so far, and the number of lines.
-    #[must_use]
     pub fn sum(&self) -> (u64, u64) {
         (self.hash, self.lines)
     }

@@ -1,43 +1,43 @@
-//! One line for each thing that a client did or heard.
+//! The events that clients record, one line each.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// A line of a record.
+/// One recorded event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// When, on the machine's clock (see [`now`](super::now)).
+    /// The time, from [`now`](super::now).
     pub time: u64,
-    /// Who: one sequence of operations, such as a task of a process.
+    /// A sequential client, such as one task of a process.
     pub client: String,
-    /// Which lock.
+    /// The lock's name.
     pub lock: String,
-    /// What.
+    /// The kind of operation.
     pub what: What,
 }
 
-/// What a client did or heard.
+/// A client's request, or its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// It asks for the lock; inside a hold of its own, for a re-entry.
+    /// An acquire starts. Inside the client's own hold, this is a re-entry.
     Acquire,
-    /// It has the lock, with this fencing token.
+    /// The acquire has succeeded, with this fencing token.
     Acquired(u64),
-    /// It has not got the lock, for certain.
+    /// The acquire has failed.
     NotAcquired,
-    /// It does not know whether it got the lock.
+    /// The outcome of the acquire is unknown.
     AcquireUnknown,
     /// The lease was valid after this moment.
     Valid,
-    /// It releases, at the end of a re-entry the re-entry. The lease was valid after this moment.
+    /// The release of the innermost hold starts. The lease was valid after this moment.
     Release,
-    /// It has released.
+    /// The release has succeeded.
     Released,
-    /// It has not released, for certain.
+    /// The release has failed.
     NotReleased,
-    /// It does not know whether it has released.
+    /// The outcome of the release is unknown.
     ReleaseUnknown,
-    /// It was told that the lease is lost, or noticed.
+    /// The client has learned that its lease is lost.
     Lost,
 }
 
@@ -73,8 +73,7 @@ impl std::fmt::Display for Event {
 }
 
 impl Event {
-    /// Reads a line; `None` when it is none.
-    #[must_use]
+    /// Parses a line.
     pub fn parse(line: &str) -> Option<Event> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (time, client, lock, what) = match words[..] {
@@ -93,12 +92,8 @@ impl Event {
         })
     }
 
-    /// All records in a folder, by lock, and for each client in its order. A process that was
-    /// killed may have left half a line, which counts as not written.
-    ///
-    /// # Panics
-    /// When the folder cannot be read, or a whole line is no event.
-    #[must_use]
+    /// Reads all records in a folder, by lock. An incomplete last line from a killed process is
+    /// ignored.
     pub fn read(folder: &Path) -> BTreeMap<String, Vec<Event>> {
         let mut locks: BTreeMap<String, Vec<Event>> = BTreeMap::new();
         for file in std::fs::read_dir(folder).unwrap() {

@@ -1,22 +1,23 @@
-//! Judgements that take no longer for long histories.
+//! Checks that are fast enough for long histories.
 
 use super::operations::NEVER;
 use super::{Action, History, Operation};
 
-/// One hold: from an acquire to what ended it.
+/// The operations from an acquire to the end of its hold.
 struct Hold {
     fence: u64,
     acquire: Operation,
     /// Re-entries and their ends, in their order.
     inner: Vec<Operation>,
-    /// What ended it, if anything did.
+    /// The release or loss that ended it.
     end: Option<Operation>,
 }
 
-/// Whether all operations can have happened in the order of the holds' fencing tokens, one hold
-/// after the other, each operation at some moment between its beginning and its end. Fencing tokens
-/// leave no other order, so this is exact for the fenced models; and a history that has this order
-/// is allowed by all five.
+/// Checks that the holds can have happened one after the other, in the order of their fencing
+/// tokens. This is exact for the fenced models, and a history that passes satisfies all five.
+///
+/// Returns the first operation that does not fit. It also rejects a release after an unknown
+/// acquire, which only [`search`](super::search) can check.
 ///
 /// # Errors
 /// The first operation that does not fit, and why. Also a release without a hold: an unknown
@@ -61,9 +62,8 @@ pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether no two clients hold the lock for certain at one time: from the answer to an acquire
-/// until the release began, or the lease was last seen valid. Every model demands that, and not
-/// more than that is demanded here.
+/// Checks that no two clients certainly held the lock at the same time. A hold is certain from the
+/// reply to its acquire until its lease was last seen valid.
 ///
 /// # Errors
 /// Two holds that overlap, or what [`in_the_order_of_fences`] cannot judge either.
@@ -81,13 +81,12 @@ pub fn cores_do_not_overlap(history: &History) -> Result<(), String> {
 
 fn holds(history: &History) -> Result<Vec<Hold>, String> {
     let mut holds: Vec<Hold> = Vec::new();
-    // For each client, the hold that it is in, and how deep.
+    // Each client's current hold, and its re-entry depth.
     let mut inside: std::collections::HashMap<usize, (usize, usize)> = std::collections::HashMap::new();
     for operation in &history.operations {
         let current = inside.get(&operation.client).copied();
         match (operation.action, current) {
-            // Unknown, so it needs no place. What is entered without a fencing token is not judged
-            // here.
+            // An acquire with an unknown outcome has no fencing token, so it is skipped.
             (Action::Acquire(None), _) if operation.is_optional => {}
             (Action::Acquire(Some(fence)), None) => {
                 inside.insert(operation.client, (holds.len(), 1));

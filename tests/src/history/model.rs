@@ -1,19 +1,19 @@
-//! The five locks that a history is compared with.
+//! The five lock models that a history is checked against.
 //!
 //! As in github.com/hazelcast/jepsen, `hazelcast/src/jepsen/hazelcast.clj`.
 
 use super::Action;
 
-/// A lock as it should be.
+/// The specification of a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Model {
-    /// Held by nobody or by somebody; anybody may release.
+    /// A lock without an owner: any client may release it.
     Mutex,
     /// Only its owner may release.
     OwnerAware,
     /// Its owner may enter twice.
     Reentrant,
-    /// Owner aware, and every new owner has a greater fencing token than all before.
+    /// Like `OwnerAware`, and each new owner has a higher fencing token than all before.
     Fenced,
     /// Re-entrant, and a re-entry has the fencing token of its hold.
     ReentrantFenced,
@@ -44,7 +44,6 @@ impl Model {
     ];
 
     /// Whether it has re-entries.
-    #[must_use]
     pub fn is_reentrant(self) -> bool {
         matches!(self, Model::Reentrant | Model::ReentrantFenced)
     }
@@ -70,7 +69,7 @@ impl Model {
                 }),
                 Some(_) => Ok(left(state)),
             },
-            // Its own only, under every model: nobody loses what another one has.
+            // In every model, only the holder can lose the lock.
             Action::Lose => match state.owner {
                 Some(owner) if owner == client => Ok(left(state)),
                 _ => Err("the client does not hold the lock"),

@@ -1,26 +1,26 @@
-//! From lines to operations: when each began and ended, and what must have come of it.
+//! Pairs events into operations with a start and an end.
 
 use std::collections::BTreeMap;
 
 use super::{Event, What};
 
-/// What was done to one lock.
+/// All operations on one lock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
-    /// By their beginnings. What was not done is not in it.
+    /// Sorted by their start. Failed operations are left out.
     pub operations: Vec<Operation>,
 }
 
 /// One operation of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Operation {
-    /// Who.
+    /// The client's index.
     pub client: usize,
-    /// What.
+    /// The kind of operation.
     pub action: Action,
-    /// It happened at this time or later.
+    /// The earliest time at which it took effect.
     pub start: u64,
-    /// And at this time or before.
+    /// The latest time at which it took effect.
     pub end: u64,
     /// It may not have happened at all.
     pub is_optional: bool,
@@ -31,21 +31,17 @@ pub struct Operation {
 pub enum Action {
     /// Takes the lock, or enters it once more. With this fencing token, if that is known.
     Acquire(Option<u64>),
-    /// Leaves what was entered last.
+    /// Releases the innermost hold.
     Release,
-    /// The lease ended by itself: all that the client had entered is left.
+    /// The lease has ended without a release, together with all re-entries.
     Lose,
 }
 
-/// An operation has no end.
+/// The end of an operation that got no reply.
 pub(super) const NEVER: u64 = u64::MAX;
 
 impl History {
-    /// The operations behind the events of one lock, which for each client are in their order.
-    ///
-    /// # Panics
-    /// When a client answers what it did not ask.
-    #[must_use]
+    /// Builds the history from the events of one lock. Each client's events must be in order.
     pub fn of(events: &[Event]) -> History {
         let mut clients: BTreeMap<&str, Client> = BTreeMap::new();
         for event in events {
@@ -58,9 +54,8 @@ impl History {
         History { operations }
     }
 
-    /// The history without re-entries and their ends, for models that have none. An operation that
-    /// may be a re-entry, because it is unknown what came before, is taken for none.
-    #[must_use]
+    /// The history without re-entries, for models that have none. An acquire after an unknown
+    /// outcome does not count as a re-entry.
     pub fn outermost(&self) -> History {
         let mut depths: BTreeMap<usize, usize> = BTreeMap::new();
         let is_outermost = |operation: &&Operation| {
@@ -87,16 +82,16 @@ impl History {
     }
 }
 
-/// One client's events on their way to operations.
+/// Converts one client's events to operations.
 struct Client {
     number: usize,
     operations: Vec<Operation>,
-    /// What it has asked and not heard of.
+    /// The operation that has no outcome yet.
     open: Option<Operation>,
-    /// How often it has entered, as far as it knows.
+    /// The re-entry depth that the client knows of.
     depth: usize,
-    /// The last moment when its lease was seen valid; before that, when it asked for it. That the
-    /// answer was recorded shows nothing: between the two the process may have been paused.
+    /// The last time when the lease was seen valid, or else the start of the acquire. The time of
+    /// the reply proves nothing, because the process may have been paused before it recorded it.
     valid: u64,
     /// Since when it may hold the lock without knowing it.
     doubtful: Option<u64>,
@@ -152,7 +147,7 @@ impl Client {
             }
             What::Valid => self.valid = time,
             What::Lost => {
-                // What it had asked for meanwhile does not matter: nothing is left of it.
+                // The loss supersedes a pending operation.
                 self.open = None;
                 self.operations
                     .push(self.operation(Action::Lose, self.held_until(), time));
@@ -171,8 +166,8 @@ impl Client {
         }
     }
 
-    /// The lease has not ended before this moment. A re-entry came before its end, however late
-    /// that was asked for.
+    /// The earliest time at which the lease can have ended. That is never before its last re-entry
+    /// began.
     fn held_until(&self) -> u64 {
         self.operations
             .last()
@@ -203,7 +198,7 @@ impl Client {
         self.doubtful.get_or_insert(operation.start);
     }
 
-    /// What may be left of unknown operations is lost by `end`.
+    /// A hold that unknown operations may have left behind is lost by `end`.
     fn settle(&mut self, end: u64) {
         if self.depth == 0
             && let Some(start) = self.doubtful.take()
@@ -216,7 +211,7 @@ impl Client {
         }
     }
 
-    /// The record stops here.
+    /// Ends the record, as if the client was killed.
     fn finish(mut self) -> Vec<Operation> {
         if let Some(open) = self.open.take() {
             self.unknown(open);

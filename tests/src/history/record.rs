@@ -1,4 +1,4 @@
-//! Writing a record, in a process that may be killed at any moment.
+//! Records events in a process that may be killed at any moment.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{Event, What, now};
 
-/// Appends to a file of its own. What it has written stays, whatever happens to the process.
+/// Appends one client's events to a file, without buffering.
 #[derive(Debug)]
 pub struct Recorder {
     file: File,
@@ -14,11 +14,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// A recorder for `client`, a name without spaces that nobody else has, in `folder`.
-    ///
-    /// # Panics
-    /// When the file cannot be made.
-    #[must_use]
+    /// Creates the file for `client` in `folder`. The name must be unique, and have no spaces.
     pub fn new(folder: &Path, client: &str) -> Recorder {
         let path = folder.join(client);
         let file = OpenOptions::new().create_new(true).append(true).open(path).unwrap();
@@ -28,18 +24,12 @@ impl Recorder {
         }
     }
 
-    /// Records that something happens now. Before what the client does, after what it hears.
-    ///
-    /// # Panics
-    /// When the file cannot be written.
+    /// Records an event now. Call it before a request, and after a reply.
     pub fn record(&mut self, lock: &str, what: What) {
         self.record_at(now(), lock, what);
     }
 
-    /// Records what was so at `time`.
-    ///
-    /// # Panics
-    /// When the file cannot be written.
+    /// Records an event at `time`.
     pub fn record_at(&mut self, time: u64, lock: &str, what: What) {
         assert!(!lock.contains(char::is_whitespace), "{lock:?}");
         let event = Event {

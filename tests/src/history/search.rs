@@ -1,29 +1,28 @@
-//! The search for an order of all operations that a model allows (Wing and Gong 1993; with a memory
-//! of what was tried, Lowe 2017). Its time grows with how much happened concurrently, and it is for
-//! short histories.
+//! A linearizability checker (Wing and Gong 1993, with the cache of Lowe 2017). Its time grows with
+//! concurrency, so it suits short histories.
 
 use std::collections::HashSet;
 
 use super::model::State;
 use super::{History, Model, Operation};
 
-/// What came of a search.
+/// The result of a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Judgement {
-    /// There is an order.
+    /// A valid order exists.
     Allowed,
-    /// There is none.
+    /// No valid order exists.
     Refused {
-        /// How many operations an order could take in.
+        /// The length of the longest valid prefix.
         reached: usize,
         /// The operation that had to come next there, and why it could not.
         because: String,
     },
-    /// It took more than so many steps.
+    /// The search has reached its limit of steps.
     Undecided,
 }
 
-/// Where a search stands: which operations have happened, and what the lock is like.
+/// A state of the search: the operations that have happened, and the lock's state.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct Place {
     /// All operations before this one have happened, or are optional.
@@ -32,15 +31,14 @@ struct Place {
     further: Vec<usize>,
     /// Optional ones before it, that have not happened and still may.
     waiting: Vec<usize>,
-    /// The latest beginning of what has happened: nothing that comes next can have happened before.
+    /// The latest start of an operation that has happened. Later operations must end after it.
     reached: u64,
     /// How many have happened.
     count: usize,
     state: State,
 }
 
-/// Looks for an order that `model` allows. Re-entries are left out for models that have none.
-#[must_use]
+/// Searches for an order that `model` allows. Re-entries are left out for models that have none.
 pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
     let history = if model.is_reentrant() {
         history.clone()
@@ -86,8 +84,8 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
     }
 }
 
-/// The operations that may come next, by their ends: none that begins after another one must have
-/// happened.
+/// The operations that may come next, sorted by their end. None of them starts after a pending
+/// operation must have ended.
 fn open(operations: &[Operation], place: &Place) -> Vec<usize> {
     let mut must_be_over = u64::MAX;
     let mut open = place.waiting.clone();

@@ -1,4 +1,4 @@
-//! Right and wrong histories, for every model.
+//! Valid and invalid histories for each model.
 
 use super::Model::{Fenced, OwnerAware, Reentrant, ReentrantFenced};
 use super::{Event, History, Judgement, Model, cores_do_not_overlap, in_the_order_of_fences, search};
@@ -24,7 +24,7 @@ fn history(lines: &str) -> History {
     History::of(&lines.split_terminator(';').map(parse).collect::<Vec<_>>())
 }
 
-/// The models that refuse the history. The fast judgements must agree where they can judge.
+/// Returns the models that reject the history, and asserts that the fast checks agree.
 fn refused_by(lines: &str) -> Vec<Model> {
     let history = history(lines);
     let refuses = |model: &Model| match search(&history, *model, STEPS) {
@@ -155,7 +155,7 @@ fn events_survive_formatting_and_parsing() {
     assert_eq!(Event::parse("1 a lock leave"), None);
 }
 
-/// Events of a lock that works, seen by clients that hear and see late; then some times are moved.
+/// A valid history with delayed replies. `disorder` makes some times and fencing tokens wrong.
 fn random_history(random: &mut fastrand::Rng, holds: u64, disorder: u64) -> History {
     let mut lines = Vec::new();
     let mut free_since = [0; 3];

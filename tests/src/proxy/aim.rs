@@ -1,6 +1,6 @@
-//! Which request a proxy is to do something about, and which reply.
+//! Selects the requests and replies that get a fault.
 
-/// The request of a number among those that contain some bytes.
+/// Triggers a fault at the n-th request that contains some bytes.
 #[derive(Debug)]
 pub(super) struct Aim {
     /// How many such requests are still to come, this one included.
@@ -9,14 +9,14 @@ pub(super) struct Aim {
     pub(super) then: Then,
 }
 
-/// What is done about it.
+/// The fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Then {
-    /// Its connection is cut in place of the reply.
+    /// Cuts the connection instead of forwarding the reply.
     LoseReply,
-    /// That, and nothing passes after it.
+    /// The same, and freezes the proxy.
     LoseReplyAndFreeze,
-    /// Nothing passes from it on.
+    /// Freezes the proxy before it forwards the request.
     FreezeBefore,
 }
 
@@ -30,7 +30,7 @@ impl Aim {
         }
     }
 
-    /// Whether it is this one. One that contains the bytes counts.
+    /// Counts the request if it matches. Returns whether it is the n-th one.
     pub(super) fn is_hit_by(&mut self, request: &[u8]) -> bool {
         if !contains(request, &self.bytes) {
             return false;
@@ -44,12 +44,12 @@ pub(super) fn contains(request: &[u8], bytes: &[u8]) -> bool {
     bytes.is_empty() || request.windows(bytes.len()).any(|window| window == bytes)
 }
 
-/// Which of the server's words never come.
+/// Which replies are dropped.
 #[derive(Debug, Default)]
 pub(super) enum Swallow {
     #[default]
     Nothing,
-    /// What contains these bytes.
+    /// Those that contain these bytes.
     What(Vec<u8>),
     Everything,
 }

@@ -47,7 +47,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Until the heap has stopped to change: what is under way is not counted.
+/// Returns the heap's size once it is stable, so that requests in flight do not count.
 async fn settled() -> f64 {
     let (began, mut before) = (Instant::now(), used());
     loop {

@@ -1,5 +1,4 @@
-//! The peer distributed-lock-redis: does not wait for another holder by itself, so its caller
-//! polls.
+//! distributed-lock-redis. It does not wait for a lock, so the caller polls.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ pub(crate) struct DistributedLock(Arc<RedisLockProvider>);
 
 impl DistributedLock {
     pub(crate) async fn open(servers: &[String]) -> Result<DistributedLock> {
-        // With its own ttl of 30 s: it refuses to work with a shorter one unless it is told more.
+        // Keep its default ttl of 30 s, because a shorter one needs further settings.
         let provider = RedisLockProvider::builder().urls(servers).build().await?;
         Ok(DistributedLock(Arc::new(provider)))
     }

@@ -16,19 +16,19 @@ pub(crate) use ours::{ByHand, Ours, PERMITS, Together, manager};
 pub(crate) use raw::{Raw, RawMajority, connect as raw_connection};
 pub(crate) use rslock::Rslock;
 
-/// The ttl of every lock here; no run comes near it.
+/// The ttl of all locks, which is far longer than any body.
 pub(crate) const TTL: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// A client of one library, connected.
 pub(crate) trait Client: Clone + Send + Sync + 'static {
-    /// One whole call with an empty body, of a lock that is free.
+    /// Acquires and releases a free lock.
     fn cycle(&self, key: u32) -> impl Future<Output = Result<()>> + Send;
 
     /// Waits for the lock, runs the body, releases.
     fn enter<B: Future<Output = ()> + Send>(&self, key: u32, body: B) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// The key of this number, as each library gets it.
+/// The key with this number, which is the same for all libraries.
 pub(crate) fn name(key: u32) -> String {
     format!("bench:{key}")
 }

@@ -1,4 +1,4 @@
-//! What is measured: the attribute, and the same by hand.
+//! This library, with and without the attribute.
 
 use std::future::Future;
 use std::hint::black_box;
@@ -9,7 +9,7 @@ use lock_runtime::{LockError, LockManager, LockRequest, distributed_lock};
 use super::{Client, TTL, name};
 use crate::job::Kind;
 
-/// By the attribute: renewal armed, with a fencing token, and the manager that is installed.
+/// Annotated functions on the installed manager.
 #[derive(Clone)]
 pub(crate) struct Ours;
 
@@ -41,7 +41,7 @@ fn url(servers: &[String]) -> String {
     }
 }
 
-/// With and without hand-off: the one place that knows how it is switched off.
+/// Connects a manager.
 pub(crate) async fn manager(servers: &[String], hand_off: bool) -> Result<LockManager> {
     // Without a namespace, so that keys are on the server as every other library has them. No other
     // client polls, so the lock need not be left free.

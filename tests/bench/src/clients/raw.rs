@@ -1,4 +1,4 @@
-//! The redis crate alone, as Redis' documentation describes the lock.
+//! A hand-written lock on the redis crate, as the Redis documentation describes it.
 
 use std::future::Future;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) struct Raw {
     release: String,
 }
 
-/// Several servers: all are asked, all are waited for.
+/// Redlock, which waits for the replies of all servers.
 #[derive(Clone)]
 pub(crate) struct RawMajority(Vec<Raw>);
 

@@ -14,7 +14,7 @@ use super::{Client, TTL, name};
 pub(crate) struct Rslock(Arc<LockManager>);
 
 impl Rslock {
-    /// With this for the longest pause in place of its own, where one is given.
+    /// `pause` replaces its default for the longest pause between two attempts.
     pub(crate) fn open(servers: &[String], pause: Option<Duration>) -> Rslock {
         let mut manager = LockManager::new(servers.to_vec());
         if let Some(pause) = pause {

@@ -9,11 +9,8 @@ use crate::report::Row;
 
 const SIZE: (u32, u32) = (960, 540);
 
-/// One line for each variant: which part of its samples (upwards) is not above which value (to the
-/// right, logarithmic). Without samples there is nothing to draw, and no file.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Plots the cumulative distribution of each variant's samples, on a logarithmic axis. Writes
+/// nothing if there are no samples.
 pub(crate) fn distributions(path: &Path, row: &Row) -> Result<()> {
     let samples = row.variants.iter().flat_map(|variant| &variant.samples);
     let positive = samples.copied().filter(|value| *value > 0.0);

@@ -1,6 +1,5 @@
-//! Medians, percentiles, and ratios of neighbours.
+//! Medians, percentiles and ratios. All return `None` for an empty input.
 
-/// The middle value, or the mean of the two in the middle; `None` of nothing.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let sorted = sorted(values);
     let middle = sorted.len() / 2;
@@ -11,27 +10,25 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     Some(f64::midpoint(*sorted.get(middle - 1)?, upper))
 }
 
-/// The value that this part (0 to 1) of all values does not exceed, by the nearest rank; `None` of
-/// nothing.
+/// The percentile `part` (0 to 1), by the nearest rank.
 pub(crate) fn percentile(values: &[f64], part: f64) -> Option<f64> {
     let sorted = sorted(values);
     let rank = (part * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.clamp(1, sorted.len().max(1)) - 1).copied()
 }
 
-/// The mean; `None` of nothing.
 pub(crate) fn mean(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
-/// The median of the ratios of values of the same round, not the ratio of the medians: what changes
-/// from round to round on a shared machine changes both alike.
+/// The median of the ratios within each round. Unlike the ratio of the medians, it cancels out
+/// changes of the machine's speed.
 pub(crate) fn ratio(values: &[f64], base: &[f64]) -> Option<f64> {
     let ratios: Vec<_> = values.iter().zip(base).map(|(value, base)| value / base).collect();
     median(&ratios)
 }
 
-/// At most so many of the values, evenly spread over their order: enough to draw.
+/// Picks at most `most` evenly spaced values.
 pub(crate) fn thinned(values: &[f64], most: usize) -> Vec<f64> {
     let sorted = sorted(values);
     if sorted.len() <= most || most < 2 {
@@ -74,7 +71,7 @@ mod tests {
     fn a_ratio_is_that_of_neighbours() {
         // The machine was twice as slow in the second round.
         assert_eq!(ratio(&[11.0, 22.0, 11.0], &[10.0, 20.0, 10.0]), Some(1.1));
-        // A round that is missing counts for neither.
+        // A round that only one of them has is ignored.
         assert_eq!(ratio(&[11.0], &[10.0, 20.0]), Some(1.1));
         assert_eq!(ratio(&[], &[10.0]), None);
     }

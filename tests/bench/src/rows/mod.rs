@@ -37,7 +37,7 @@ fn names<T>(variants: &[(&'static str, T)]) -> Vec<&'static str> {
     variants.iter().map(|(name, _)| *name).collect()
 }
 
-/// What the name of a variant stands for, such as its client.
+/// The client of the variant with this name.
 fn kind<T: Copy>(variants: &[(&'static str, T)], name: &str) -> Result<T> {
     let found = variants.iter().find(|(variant, _)| *variant == name);
     found.map(|(_, kind)| *kind).context("a variant of this row")

@@ -1,4 +1,4 @@
-//! One key that everybody wants: tasks of one process, and of four.
+//! Rows `one-key-*`, `processes-*` and `permits`: 64 tasks contend for one key.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ const VARIANTS: [(&str, Kind); 4] = [
     ("ours", Kind::Ours),
     ("ours, without hand-off", Kind::OursWithoutHandOff),
 ];
-/// Time for all processes to hear when to begin.
+/// The time for all workers to receive their start time.
 const AHEAD: Duration = Duration::from_millis(30);
 
-/// Who wants the key, how often, and for how long.
+/// The workload.
 #[derive(Clone, Copy)]
 struct Load {
     processes: u32,
@@ -97,7 +97,7 @@ fn measure(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, Kind)
     bench.finish(row)
 }
 
-/// All processes, connected and warm, and the server empty.
+/// Starts and warms up the workers, and empties the server.
 fn prepared(server: &Server, kind: Kind, load: Load) -> Result<Vec<Worker>> {
     let task = Task::OneKey {
         tasks: load.tasks,

@@ -1,4 +1,4 @@
-//! A majority of five servers, and one of them that hangs.
+//! Row `redlock`: five servers, with and without one that is paused.
 
 use anyhow::Result;
 
@@ -34,12 +34,12 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     bench.rounds(&mut row, bench.size(5, 1), &super::names(&VARIANTS), |variant| {
         let kind = super::kind(&VARIANTS, variant)?;
         let hung = variant.contains("hangs");
-        // A client that waits for all waits for its time-out each time.
+        // A client that waits for all servers runs into its timeout on every call.
         let cycles = if hung && kind != Kind::Ours { 2 } else { cycles };
         servers.iter().for_each(Server::clear);
         let mut worker = bench::start(&servers, kind, Task::Sequential { warm, cycles })?;
         worker.ready()?;
-        // Each time another one: none is always the fastest.
+        // Pause a different server in each round.
         let broken = &servers[round % servers.len()].redis;
         round += usize::from(variant == RAW);
         if hung {

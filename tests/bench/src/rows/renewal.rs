@@ -1,4 +1,4 @@
-//! Many leases that are only held.
+//! Row `renewal`: the cost of keeping many leases alive.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const NAME: &str = "renewal";
 const OURS: &str = "ours";
 const EACH: &str = "one EVALSHA each, 1024 tasks";
 const TTL: Duration = Duration::from_secs(30);
-/// Of the held leases, looked at in one go.
+/// The number of leases in each sample.
 const LOOKED_AT: u32 = 500;
 
 pub(crate) fn run(bench: &Bench) -> Result<()> {

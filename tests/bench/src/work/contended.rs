@@ -1,4 +1,4 @@
-//! Many tasks of this process, and perhaps of others, that want the same key.
+//! Many tasks that contend for one key.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::clock::{micros, now};
 use crate::job::Outcome;
 use crate::report::Failures;
 
-/// Of the row's own key; the warm-up has another one.
+/// The measured key. The warm-up uses another one.
 const KEY: u32 = 1000;
 const WARM: u32 = 1001;
 

@@ -1,7 +1,7 @@
-//! From the end of a body to the beginning of the next, in another process.
+//! Measures the time from the end of a body to the start of the next one in another process.
 //!
-//! The holder starts the other process itself and talks to it over its pipes: `held` is the word to
-//! ask for the lock, and the moment at which its body began comes back.
+//! The holder starts the waiter, and writes `held` to make it acquire. The waiter replies with the
+//! time at which its body started.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u3
         samples.push(once(client, job, &mut input, &mut output).await?);
     }
     let outcome = started.over(samples);
-    // The end of its input is the end of the other process.
+    // The waiter exits when its input is closed.
     drop(input);
     child.wait().await?;
     Ok(outcome)
@@ -84,8 +84,7 @@ pub(super) async fn waiter(client: &impl Client) -> Result<Outcome> {
     Ok(Outcome::default())
 }
 
-/// The standard input as a pipe that the runtime waits for; `tokio::io::stdin` would take a thread
-/// for each line.
+/// Standard input as an async pipe. `tokio::io::stdin` would add a thread switch to each line.
 fn tokio_stdin() -> Result<tokio::net::unix::pipe::Receiver> {
     use std::os::fd::AsFd as _;
     let pipe = std::io::stdin().as_fd().try_clone_to_owned()?;

@@ -1,5 +1,5 @@
-//! A process that does one job: reads it, gets ready, waits for the word, works, prints what came
-//! out.
+//! The worker process. It reads its input, warms up, waits for the start time, and prints its
+//! outcome.
 
 mod contended;
 
@@ -21,19 +21,15 @@ use crate::job::{Aborted, Job, Kind, Outcome, Task};
 
 pub(crate) use sequential::repeat_until;
 
-/// Does the job that comes as the first line of the standard input.
-///
-/// # Errors
-/// When the job cannot be read or answered. An error of the job itself is sent to the driver, which
-/// puts it in the row.
+/// Runs the worker. An error of the workload is sent to the driver, which reports it in the row.
 pub(crate) fn main() -> Result<()> {
     let job: Job = serde_json::from_str(&line()?).context("a job")?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    // As a task, where a program's calls are too: the future of `block_on` has a thread of its own,
-    // and every answer would have to wake it.
+    // Run as a task, as calls in a service do. With `block_on`, each reply would have to wake
+    // another thread.
     let outcome = runtime.block_on(runtime.spawn(dispatch(job)));
-    // Not waited for: some clients leave tasks behind that wait for a server.
+    // Do not wait, because some clients leave tasks behind that wait for a server.
     runtime.shutdown_background();
     match outcome? {
         Ok(outcome) => say(&outcome),
@@ -87,7 +83,7 @@ async fn run<C: Client>(client: C, job: &Job) -> Result<Outcome> {
     }
 }
 
-/// Says that everything is ready, and waits until the moment at which to begin.
+/// Reports that the worker is ready, and waits for the start time.
 async fn ready() -> Result<Started> {
     // Nothing else runs on this task, and the connections have threads of their own.
     let begin: u64 = {
@@ -138,7 +134,7 @@ fn say(what: &impl Serialize) -> Result<()> {
     Ok(output.flush()?)
 }
 
-/// Runs the same on many tasks, and gives what each of them had.
+/// Runs `make` on many tasks, and collects their results.
 async fn on_tasks<T, F>(tasks: u32, make: impl Fn(u32) -> F) -> Result<Vec<T>>
 where
     T: Send + 'static,

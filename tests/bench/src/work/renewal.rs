@@ -43,15 +43,14 @@ pub(super) async fn hold(job: &Job) -> Result<Outcome> {
     .await?;
     let held: Vec<_> = held.into_iter().flatten().collect();
 
-    // Leases that were acquired in one burst are due in one burst; all of that is in the time that
-    // counts.
+    // Leases that were acquired in one burst are renewed in bursts, which the measurement includes.
     let started = ready().await?;
     let before = counted();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let mut outcome = started.over(Vec::new());
     let lost = held.iter().filter(|guard| guard.lease().ensure_held().is_err()).count();
     outcome.late = counted() - before + lost as u64;
-    // Not released one by one: the server is flushed, and the process ends.
+    // Skip the releases, because the server is flushed next.
     std::mem::forget(held);
     Ok(outcome)
 }

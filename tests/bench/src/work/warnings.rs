@@ -14,7 +14,7 @@ pub(super) fn counted() -> u64 {
     COUNT.load(Ordering::Relaxed)
 }
 
-/// Sees warnings only; spans are refused, as with a subscriber that filters by level.
+/// Enables only warnings and errors, as a production subscriber would.
 pub(super) struct Warnings;
 
 impl Subscriber for Warnings {

@@ -1,4 +1,4 @@
-//! What is done under a lock: a counter is read, and written some time later.
+//! The body of each call: it reads a counter, and writes it some time later.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -14,18 +14,18 @@ use super::watched::Watched;
 use super::{Context, HOT, name, say};
 use crate::protocol::Line;
 
-/// How a body goes about it.
+/// The timing of a body.
 pub(super) struct Pace {
     rounds: u32,
-    /// Between the read and the write.
+    /// The pause between the read and the write.
     thinking: Duration,
-    /// Without an await point, so that a process that was paused in it proceeds to write before
-    /// anybody can tell it that its lease is over: only the fencing token stops it.
+    /// The pause has no await point. If the process is paused in it, it writes before it can learn
+    /// that its lease has expired, and only the fencing token stops it.
     blocking: bool,
 }
 
 impl Pace {
-    /// Changes no counter, because others hold the lock, too.
+    /// A body that changes no counter, for a lock with several holders.
     pub(super) fn idle(random: &mut Rng) -> Pace {
         Pace {
             rounds: 0,
@@ -34,8 +34,7 @@ impl Pace {
         }
     }
 
-    /// Mostly short; sometimes longer than the ttl, so that the lease must be renewed. Seldom that,
-    /// where many wait.
+    /// Most bodies are short. Some outlast the ttl and need renewals, but fewer on the hot locks.
     pub(super) fn drawn(key: u64, random: &mut Rng) -> Pace {
         let short = Duration::from_millis(random.u64(1..8));
         match random.u8(..if key < HOT { 120 } else { 40 }) {
@@ -54,8 +53,7 @@ impl Pace {
                 thinking: short,
                 blocking: true,
             },
-            // Long enough for somebody else to come between, where the servers have forgotten the
-            // lock.
+            // Long enough for another holder to overlap, if the servers have lost the lock.
             40..50 => Pace {
                 rounds: 1,
                 thinking: Duration::from_millis(random.u64(20..400)),
@@ -70,7 +68,7 @@ impl Pace {
     }
 }
 
-/// The body of a call, under this lease. Stopped by being dropped.
+/// Runs the body under this lease.
 pub(super) async fn hold(context: &Context, call: &Call, lease: Lease) {
     call.started.store(true, Ordering::SeqCst);
     let id = context.next.fetch_add(1, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! The calls of one task: under the attribute, with a body, with a guard; patient ones, others that
-//! are cancelled.
+//! The calls that a client makes: with the attribute, with `run`, and with a guard. Some are
+//! cancelled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +13,12 @@ use super::body::{Pace, hold};
 use super::{Context, EXPORT, HOT, LED, MANY, PERMITS, TTL, name, say};
 use crate::protocol::Line;
 
-/// What one call is about.
 pub(super) struct Call {
     pub(super) key: u64,
     pub(super) pace: Pace,
-    /// The moment before the call.
+    /// The time just before the call.
     pub(super) asked: u64,
-    /// The body has begun: from there on it tells its own end.
+    /// The body has started, and will report its own end.
     pub(super) started: AtomicBool,
 }
 
@@ -34,7 +33,7 @@ impl Call {
     }
 }
 
-/// Calls until the process is to end.
+/// Makes random calls until the input ends.
 pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
         let key = if random.bool() {
@@ -68,7 +67,7 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
     }
 }
 
-/// Wants one of several permits until the process is to end.
+/// Acquires a permit again and again until the input ends.
 pub(super) async fn export_until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
         let call = Call::new(EXPORT, Pace::idle(&mut random));
@@ -88,7 +87,7 @@ async fn transfer(context: &Context, call: &Call, random: &mut Rng, wait: Durati
     request.run(bodies).await
 }
 
-/// Wants to lead until the process is to end.
+/// Campaigns for leadership again and again until the input ends.
 pub(super) async fn lead_until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
         let call = Call::new(LED, Pace::drawn(LED, &mut random));
@@ -97,13 +96,13 @@ pub(super) async fn lead_until_the_end(context: Arc<Context>, mut random: Rng) {
     }
 }
 
-/// What the body did not tell itself.
+/// Reports an outcome that the body has not reported.
 fn tell(call: &Call, result: Result<(), LockError>) {
     let Err(error) = result else { return };
     let started = call.started.load(Ordering::SeqCst);
     let reason = error.to_string();
     say(&match error.lost_reason() {
-        // The body's own end told it.
+        // The body has reported the loss.
         Some(_) if started => return,
         Some(cause) => Line::LostOutside {
             cause: format!("{cause:?} before the body"),
@@ -115,7 +114,7 @@ fn tell(call: &Call, result: Result<(), LockError>) {
     });
 }
 
-/// Whether a request was sent and nobody knows what became of it, as far as the message tells.
+/// Whether the error message means that a request was sent and got no reply.
 fn no_answer(reason: &str) -> bool {
     ["timed out", "broke", "came after"]
         .iter()
@@ -155,7 +154,7 @@ async fn with_a_guard(context: &Context, call: &Call, wait: Duration) -> Result<
     }
     let was_held = lease.is_held();
     match guard.release().await {
-        // Found only now, after the body had ended well.
+        // The body ended with a valid lease, but the release has found it lost.
         Err(error) if was_held && let Some(cause) = error.lost_reason() => {
             say(&Line::LostOutside {
                 cause: format!("{cause:?} at the release"),

@@ -1,5 +1,4 @@
-//! A hold as the parent hears of it: until when its lease was claimed, and how soon its body ended
-//! after a loss.
+//! Reports a hold to the parent: until when its lease was valid, and when its body ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +13,10 @@ use super::calls::Call;
 use super::say;
 use crate::protocol::Line;
 
-/// How often the deadline of a lease is looked at: a process that is paused past it cannot look any
-/// more.
+/// How often the lease's deadline is recorded. After a pause, an expired lease no longer shows it.
 const LOOK: Duration = Duration::from_millis(25);
 
-/// Lives in a body; its drop is the body's end.
+/// Reports the end of the body when it is dropped.
 pub(super) struct Watched {
     id: u64,
     lease: Lease,
@@ -26,12 +24,12 @@ pub(super) struct Watched {
     watch: JoinHandle<()>,
 }
 
-/// What is known of a lease from outside of its body.
+/// What the watcher task has seen of the lease.
 #[derive(Default)]
 struct Seen {
-    /// The deadline, when it was last looked at.
+    /// The last recorded deadline.
     deadline: AtomicU64,
-    /// When the loss was told; 0: it was not.
+    /// When the loss was signalled, or 0.
     lost: AtomicU64,
 }
 
@@ -46,7 +44,7 @@ impl Seen {
 }
 
 impl Watched {
-    /// The body begins now.
+    /// Reports the start of the body.
     pub(super) fn begin(id: u64, call: &Call, lease: Lease, watchers: &Handle) -> Watched {
         let granted = platform::now();
         say(&Line::Got {
@@ -84,7 +82,7 @@ impl Drop for Watched {
         let id = self.id;
         say(&match self.lease.ensure_held() {
             Err(LockError::Lost { reason, .. }) => {
-                // The body may be quicker than the watch.
+                // The body may notice the loss before the watcher does.
                 let told = match self.seen.lost.load(Ordering::SeqCst) {
                     0 => now,
                     told => told.min(now),

@@ -11,14 +11,12 @@ use super::{Fault, Servers, follows, links, role, seconds, tell, until};
 
 /// The nodes of a cluster.
 pub(crate) struct Cluster {
-    // Before the nodes: nobody connects to what is gone.
+    // Dropped first, so that nobody connects to a dead node.
     links: Vec<Proxy>,
     group: ClusterGroup,
 }
 
 impl Cluster {
-    /// # Errors
-    /// When the nodes do not agree on where clients find them.
     pub(crate) fn start(rtt: Duration) -> Result<Cluster> {
         let group = ClusterGroup::with_replicas();
         let links: Vec<Proxy> = group
@@ -42,12 +40,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A master, drawn from those of now.
+    /// Picks a random master.
     fn a_master(&self, random: &mut Rng) -> Result<usize> {
         random.choice(self.group.masters()).context("the cluster has a master")
     }
 
-    /// A replica that follows its master, drawn from those of now.
+    /// Picks a random replica.
     fn a_replica(&self, random: &mut Rng) -> Result<usize> {
         let masters = self.group.masters();
         let replicas = (0..self.group.nodes().len()).filter(|number| !masters.contains(number));
@@ -67,16 +65,15 @@ impl Cluster {
         masters.count() == 3 && nodes.iter().filter(|node| follows(node)).count() == 3 && nodes.iter().all(serves)
     }
 
-    /// A move that was finished may stay open at one of its nodes, and then the cluster is not
-    /// whole again after the next failover: a node leaves a slot that it imports to its operator,
-    /// who does what is done here.
+    /// A finished migration can stay open on one node. The cluster would then not recover from the
+    /// next failover, so close it as an operator would.
     fn close_slots(&self) {
         for node in self.group.nodes() {
             let nodes = node.try_cli(&["CLUSTER", "NODES"]).unwrap_or_default();
             let own = nodes.lines().find(|line| line.contains("myself")).unwrap_or_default();
             for open in own.split(' ').filter_map(|word| word.strip_prefix('[')) {
                 let slot = open.split('-').next().unwrap_or_default();
-                // A node that cannot do it is one that the next look finds.
+                // If this fails, the health check that follows will notice.
                 drop(node.try_cli(&["CLUSTER", "SETSLOT", slot, "STABLE"]));
             }
         }
@@ -84,7 +81,7 @@ impl Cluster {
 
     fn revive(&mut self, number: usize) -> Result<()> {
         self.group.restart(number);
-        // It has forgotten that.
+        // The restart has reset the announced port.
         announce(self.group.node(number), &self.links[number])
     }
 
@@ -116,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// Lets the cluster send the clients of this node to its proxy.
+/// Makes the cluster redirect this node's clients to its proxy.
 fn announce(node: &RedisServer, link: &Proxy) -> Result<()> {
     let (port, bus) = (link.port().to_string(), (node.port() + 10_000).to_string());
     tell(node, &["CONFIG", "SET", "cluster-announce-port", &port])?;
@@ -151,7 +148,7 @@ impl Servers for Cluster {
     }
 
     fn forgetful(&self) -> &'static [Fault] {
-        // A pause too: the master may be replaced meanwhile.
+        // A paused master may be replaced.
         &[
             Fault::FailOver,
             Fault::HandOff,
@@ -199,7 +196,7 @@ impl Servers for Cluster {
             _ if links::strike(&self.links[number], fault, length, random) => {}
             other => bail!("`{}` does not happen to a cluster", other.name()),
         }
-        // The next fault finds masters, replicas, and nodes that agree.
+        // The next fault needs a healthy cluster.
         self.close_slots();
         until("three masters with a replica each", || self.is_well())?;
         Ok(what)

@@ -1,4 +1,4 @@
-//! What may happen to the link to a server, by the proxy in front of it.
+//! Faults of the link to a server, injected by its proxy.
 
 use std::thread;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use lock_tests::Proxy;
 
 use super::Fault;
 
-/// Breaks the link for so long; `false`: such a thing does not happen to a link.
+/// Breaks the link for `length`. Returns false if `fault` is not a link fault.
 pub(super) fn strike(link: &Proxy, fault: Fault, length: Duration, random: &mut Rng) -> bool {
     let begin = begin(link, fault, random);
     if begin {
@@ -18,7 +18,7 @@ pub(super) fn strike(link: &Proxy, fault: Fault, length: Duration, random: &mut 
     begin
 }
 
-/// Breaks it; `false`: such a thing does not happen to a link.
+/// Starts the fault. Returns false if it is not a link fault.
 pub(crate) fn begin(link: &Proxy, fault: Fault, random: &mut Rng) -> bool {
     match fault {
         Fault::Cut => {
@@ -34,15 +34,15 @@ pub(crate) fn begin(link: &Proxy, fault: Fault, random: &mut Rng) -> bool {
     true
 }
 
-/// Mends it again.
+/// Ends the fault.
 pub(crate) fn end(link: &Proxy, fault: Fault) {
     match fault {
         Fault::Cut => link.refuse(false),
         Fault::Freeze => link.thaw(),
         Fault::HoldBack => link.let_through(),
         Fault::LoseReplies => {
-            // A connection that has lost a reply takes the next one for it: none may outlive this,
-            // not even one that is made right now.
+            // A connection that has lost a reply would mismatch all later ones. So cut them all,
+            // and refuse new ones meanwhile.
             link.refuse(true);
             link.cut();
             link.swallow_replies(false);

@@ -11,7 +11,6 @@ use super::{Fault, Servers, begin, end, seconds};
 
 const MEMBERS: usize = 5;
 
-/// Five servers, of which three decide.
 pub(crate) struct Redlock {
     // Dropped first, so that nobody connects to a dead server.
     links: Vec<Proxy>,
@@ -41,14 +40,15 @@ impl Servers for Redlock {
     }
 
     fn forgetful(&self) -> &'static [Fault] {
-        // Not a restart: who comes up without its data does not vote until the longest ttl is over.
+        // A restart is safe, because a server without its data does not vote until the longest ttl
+        // has passed.
         &[Fault::Flush]
     }
 
     fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
         let minority = MEMBERS - self.group.majority();
         let count = match random.u8(..10) {
-            // A majority that is flushed has forgotten all locks: that is shown with one server.
+            // Flushing a majority loses all locks, which the topology `single` already covers.
             0 | 1 if fault != Fault::Flush => self.group.majority(),
             0..=4 => minority,
             _ => 1,

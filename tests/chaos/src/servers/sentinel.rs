@@ -32,7 +32,7 @@ impl Sentinel {
         Sentinel { group }
     }
 
-    /// The server that all sentinels name, and that agrees.
+    /// The master that all sentinels agree on, if it has that role.
     fn agreed_master(&self) -> Option<usize> {
         let ports = self.group.sentinels.iter().map(|sentinel| {
             let named = sentinel
@@ -91,7 +91,7 @@ impl Servers for Sentinel {
     }
 
     fn forgetful(&self) -> &'static [Fault] {
-        // A pause too, and a delay on a busy machine: the master may be replaced meanwhile.
+        // A paused master may be replaced, and on a busy machine a delayed one too.
         &[
             Fault::FailOver,
             Fault::HandOff,
@@ -114,13 +114,13 @@ impl Servers for Sentinel {
             }
             Fault::HandOff => self.hand_off()?,
             Fault::Restart => self.group.servers[number].restart_with(|config| {
-                // What it was when the group was started may be another's replica.
+                // Its original configuration may make it a replica.
                 config.set("replicaof", "no one");
             }),
             Fault::Cut => {
                 let over = Instant::now() + length;
                 while Instant::now() < over {
-                    // Normal clients: not the replicas, but those who listen.
+                    // Cut the clients and subscribers, but not the replicas.
                     for kind in ["normal", "pubsub"] {
                         tell(&self.group.servers[number], &["CLIENT", "KILL", "TYPE", kind])?;
                     }
@@ -128,7 +128,7 @@ impl Servers for Sentinel {
                 }
             }
             Fault::Delay => {
-                // Below the second after which the sentinels would take it for dead.
+                // Less than the second after which the sentinels consider it dead.
                 let hold_up = random.u64(50..800).to_string();
                 tell(&self.group.servers[number], &["CLIENT", "PAUSE", &hold_up, "ALL"])?;
                 thread::sleep(length);
@@ -138,7 +138,7 @@ impl Servers for Sentinel {
             }
             other => bail!("`{}` does not happen behind sentinels", other.name()),
         }
-        // The next fault finds a master, and does not have to wait for one.
+        // The next fault needs a master.
         until("one master, which the others follow", || self.is_well())?;
         Ok(what)
     }

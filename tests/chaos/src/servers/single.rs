@@ -10,7 +10,7 @@ use super::{Fault, Servers, seconds, strike_one};
 
 /// One server.
 pub(crate) struct Single {
-    // Before the server: nobody connects to what is gone.
+    // Dropped first, so that nobody connects to a dead server.
     link: Proxy,
     server: RedisServer,
 }

@@ -9,10 +9,10 @@ use crate::flags::Distance;
 /// One soak.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Plan {
-    /// How many jobs are stored
+    /// The number of jobs
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) calls: u32,
-    /// For how many locks
+    /// The number of keys
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) keys: u32,
     /// How many worker processes there are
@@ -25,14 +25,14 @@ pub(crate) struct Plan {
     pub(crate) distance: Distance,
 }
 
-/// What a worker process is to do.
+/// The arguments of a worker process.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Work {
     #[arg(long)]
     pub(crate) locks: String,
     #[arg(long)]
     pub(crate) log: String,
-    /// Its number: no two lives of a worker have the same.
+    /// A number that no other worker process has, also after a restart.
     #[arg(long)]
     pub(crate) life: u32,
 }

@@ -1,4 +1,4 @@
-//! The annotated functions whose calls are stored.
+//! The annotated functions that become jobs.
 
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, distributed_lock};
@@ -25,7 +25,7 @@ impl From<redis::RedisError> for SoakError {
     }
 }
 
-/// What every third call does besides: others get their turn in the middle of it.
+/// Every third job yields, so that other jobs run in the middle of it.
 async fn work(number: u32) {
     if number.is_multiple_of(3) {
         tokio::task::yield_now().await;
@@ -54,7 +54,7 @@ pub(crate) async fn step(
     Ok(Outcome::Done(()))
 }
 
-/// Fails each time.
+/// Always fails.
 #[distributed_lock(key = "soak:<key>", ttl = "2s", on_conflict = "queue", delay = "200ms", attempts = 3)]
 pub(crate) async fn fail(#[state] log: &Log, key: u32, number: u32, panics: bool) -> Result<Outcome<()>, SoakError> {
     log.started(key, number).await?;
@@ -67,7 +67,7 @@ pub(crate) async fn fail(#[state] log: &Log, key: u32, number: u32, panics: bool
     Err(SoakError::Poison)
 }
 
-/// Takes its worker down each time.
+/// Always crashes its worker.
 #[distributed_lock(key = "soak:<key>", ttl = "2s", on_conflict = "queue", delay = "200ms", attempts = 3)]
 pub(crate) async fn crash(#[state] log: &Log, key: u32, number: u32) -> Result<Outcome<()>, SoakError> {
     log.started(key, number).await?;

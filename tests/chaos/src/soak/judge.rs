@@ -1,45 +1,43 @@
-//! The judge: from the order of events to what was promised and not kept.
+//! Checks the log for jobs that were lost, repeated, reordered or run concurrently.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::log::Event;
 
-/// A call by its lock and its place among the calls that were stored for that lock, from 1.
+/// A job's key, and its position among the jobs of that key, counted from 1.
 pub(crate) type Call = (u32, u32);
 
-/// What the judge found.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
-    /// Runs that came to their end.
+    /// Runs that completed.
     pub(crate) runs: u64,
-    /// Runs that were cut off by a kill. Poison does not count: it takes its worker down by itself.
+    /// Runs that a kill has interrupted, except those of poison jobs.
     pub(crate) interrupted: u64,
-    /// Calls that ran to their end more than once, each time because the worker was killed that had
-    /// run them.
+    /// Repeated runs of a completed job, after its worker was killed.
     pub(crate) duplicates: u64,
-    /// And those for which no worker was killed.
+    /// Repeated runs of a completed job without such a kill.
     pub(crate) duplicates_without_a_kill: u64,
-    /// Runs before an earlier call for the same lock had ended.
+    /// Runs that started before an earlier job of the same key had completed.
     pub(crate) order_violations: u64,
-    /// Runs that began while another one for the same lock was under way.
+    /// Runs that started during another run for the same key.
     pub(crate) overlaps: u64,
-    /// Calls that never ran.
+    /// Jobs that never ran.
     pub(crate) missing: u64,
 }
 
-/// What is known of one lock's calls at one point of the log.
+/// The state of one key's jobs at a point in the log.
 #[derive(Default)]
 struct Lane {
-    /// The run under way.
+    /// The job that is running, and its worker.
     open: Option<(u32, u32)>,
-    /// Who ran each call to its end, the last time.
+    /// The worker that last completed each job.
     ended: BTreeMap<u32, u32>,
-    /// The latest call that was begun.
+    /// The latest job that has started.
     latest: u32,
 }
 
-/// Judges a log. `calls`: how many were stored for each lock. `poison`: calls that fail, or take
-/// down whoever runs them: they run several times, and may never end.
+/// `calls` has the number of jobs for each key. `poison` has the jobs that always fail or crash
+/// their worker: they run several times, and need not complete.
 pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<Call>) -> Findings {
     let mut findings = Findings::default();
     let mut lanes: HashMap<u32, Lane> = HashMap::new();
@@ -80,7 +78,7 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
                 if poison.contains(&(key, number)) {
                     begun_poison.insert((key, number));
                 }
-                // What a dead process has sent may be read after the news of its death.
+                // A dead worker's last message may be logged after its kill.
                 if killed.contains(&life) {
                     findings.interrupted += u64::from(!poison.contains(&(key, number)));
                 } else {

@@ -1,4 +1,4 @@
-//! What happened, in one order: a list on a server that nobody disturbs.
+//! The log of all runs and kills. It is a list on a separate server, which gives it one order.
 
 use anyhow::{Context, Result};
 use redis::aio::MultiplexedConnection;
@@ -9,7 +9,6 @@ const LIST: &str = "log";
 /// The workers that wait to be killed.
 const VICTIMS: &str = "victims";
 
-/// What was done, in the order in which the server heard of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     Started {
@@ -22,13 +21,13 @@ pub(crate) enum Event {
         number: u32,
         life: u32,
     },
-    /// That life of a worker is over for certain.
+    /// The worker process is certainly dead.
     Killed {
         life: u32,
     },
 }
 
-/// The way to the list, for one process.
+/// One process's connection to the log.
 #[derive(Debug, Clone)]
 pub(crate) struct Log {
     connection: MultiplexedConnection,
@@ -61,8 +60,8 @@ impl Log {
         self.push(format!("k {life}")).await
     }
 
-    /// Asks for this worker to be killed, unless the job has asked before. Returns whether it has
-    /// asked now.
+    /// Requests that this worker is killed, once for each job. Returns false if the job has
+    /// requested it before.
     pub(crate) async fn request_kill(&self, key: u32, number: u32) -> Result<bool, redis::RedisError> {
         let mut connection = self.connection.clone();
         let is_first = connection.set_nx(format!("asked {key} {number}"), 1).await?;
@@ -72,7 +71,7 @@ impl Log {
         Ok(is_first)
     }
 
-    /// The life of the next worker that has asked to be killed.
+    /// The next worker that has requested its kill.
     pub(crate) async fn next_victim(&self) -> Result<Option<u32>, redis::RedisError> {
         self.connection.clone().lpop(VICTIMS, None).await
     }
@@ -86,7 +85,7 @@ impl Log {
             .await
     }
 
-    /// Everything, from the beginning.
+    /// Reads the whole log.
     pub(crate) async fn read(&self) -> Result<Vec<Event>> {
         let mut connection = self.connection.clone();
         let lines: Vec<String> = redis::cmd("LRANGE")

@@ -1,4 +1,4 @@
-//! One soak, from the first job to the judgement.
+//! One soak run: enqueues the jobs, runs them, and checks the log.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
@@ -17,23 +17,23 @@ use super::log::Log;
 
 use super::workers::Workers;
 
-/// How many callers store at a time.
+/// The number of tasks that enqueue.
 const CALLERS: u32 = 64;
-/// One call in so many fails, and one panics.
+/// Of this many jobs, one always fails and one always panics.
 const POISON: u32 = 500;
-/// One call in so many has its worker killed during its first run: in a short soak, random kills
+/// Of this many jobs, one has its worker killed during its first run. In a short run, random kills
 /// may hit no job.
 const KILLED: u32 = 1_000;
-/// So many calls take down their workers.
+/// The number of jobs that crash their workers.
 const CRASHES: u32 = 2;
-/// A soak that takes longer hangs.
+/// A run that takes longer counts as hung.
 const LONGEST: Duration = Duration::from_secs(900);
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Runs the plan; whether everything that was promised was kept.
+/// Returns whether the run has passed.
 #[tokio::main]
 pub(crate) async fn run(plan: &Plan) -> Result<bool> {
-    // The log is kept on a server of its own, so that it costs the other one nothing.
+    // The log has its own server, so that it adds no load to the one under test.
     let (server, log_server) = (RedisServer::start(), RedisServer::start());
     let proxy = plan.distance.proxy_to(server.port());
     let url = proxy.as_ref().map_or(server.url(), Proxy::url);
@@ -54,7 +54,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan.calls
     );
 
-    // Before the workers start: nobody would record their crashes meanwhile.
+    // Release before the workers start, because nobody would record their crashes meanwhile.
     while !guards.is_empty() {
         let some = guards.drain(..guards.len().min(CALLERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
@@ -98,18 +98,18 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     for (name, count) in must_be_zero {
         row(&format!("{name} (must be 0)"), &count);
     }
-    // Otherwise the zeros show nothing.
+    // Without an interrupted run, the zeros would prove nothing.
     let is_conclusive = found.interrupted > 0 || plan.calls < 2 * KILLED;
     Ok(is_conclusive && must_be_zero.iter().all(|(_, count)| *count == 0))
 }
 
-/// Somebody else has every lock.
+/// Acquires all locks, so that the calls are enqueued.
 async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
     let held = (0..keys).map(|key| locks.lock(format!("soak:{key}")).acquire());
     Ok(try_join_all(held).await?)
 }
 
-/// Calls every function, in order for each key; each call meets a taken lock.
+/// Enqueues all jobs, in order for each key. Returns the poison jobs.
 async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, Call>> {
     let callers = (0..CALLERS).map(|caller| {
         let (plan, log) = (plan.clone(), log.clone());
@@ -132,7 +132,7 @@ async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, Call>> {
 
 async fn store_one(plan: &Plan, log: &Log, call: Call, poison: &mut HashMap<Ticket, Call>) -> Result<()> {
     let (key, number) = call;
-    // Each call's own number, over all keys.
+    // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
     let crashes = (1..=CRASHES).any(|nth| index == plan.calls / (CRASHES + 1) * nth);
     let (outcome, is_poison) = match index % POISON {
@@ -151,7 +151,7 @@ async fn store_one(plan: &Plan, log: &Log, call: Call, poison: &mut HashMap<Tick
     Ok(())
 }
 
-/// The calls are spread over the keys, the rest over the first ones.
+/// The jobs are spread evenly, and the first keys get the remainder.
 fn calls_for(plan: &Plan, key: u32) -> u32 {
     plan.calls / plan.keys + u32::from(key < plan.calls % plan.keys)
 }
@@ -160,7 +160,7 @@ fn stored_by_key(plan: &Plan) -> HashMap<u32, u32> {
     (0..plan.keys).map(|key| (key, calls_for(plan, key))).collect()
 }
 
-/// Until no call is left that is not dead. Workers are killed meanwhile.
+/// Kills workers at random until only dead letters are left.
 async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started: Instant) -> Result<()> {
     let queue = locks.queue();
     let mut next_kill = plan.kill_every;
@@ -207,7 +207,7 @@ async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
     }
 }
 
-/// Locks that nobody holds any more, after the ttl of the workers that were killed.
+/// Counts the locks that remain after the leases of the killed workers should have expired.
 async fn left_over(server: &RedisServer) -> usize {
     let start = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! What each step costs beside few and beside many jobs, in turn on two servers.
+//! Compares the cost of queue operations on a server with few jobs and on one with many.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use tokio::sync::oneshot;
 
 use super::flags::Scale;
 
-/// How many callers fill a queue at a time.
+/// The number of tasks that fill a queue.
 const CALLERS: u32 = 64;
-/// How many locks the calls wait for that fill it. A worker watches so many and some more.
+/// The number of keys that the jobs wait for.
 const LOCKS: u32 = 200;
-/// How many calls a worker runs for one timing.
+/// The worker is timed once in this many rounds.
 const RUN: u32 = 20;
 
 #[distributed_lock(key = "scale:<key>", on_conflict = "queue", delay = "1h", manager = locks)]
@@ -23,12 +23,12 @@ async fn wait(#[state] locks: &LockManager, key: String, number: u32) -> Result<
     Ok(Outcome::Done(number))
 }
 
-/// A server with so many calls on it that nothing moves.
+/// A server with jobs that stay queued.
 struct Place {
     server: RedisServer,
     locks: LockManager,
     _held: Vec<lock_runtime::LockGuard>,
-    /// Of each step.
+    /// The times of each step.
     times: [Vec<Duration>; STEPS.len()],
 }
 
@@ -106,7 +106,7 @@ impl Place {
         let queue = self.locks.queue();
         let mut timed = |step: usize, start: Instant| self.times[step].push(start.elapsed());
 
-        // A lock of its own, so that the worker finds it free afterwards.
+        // A separate lock, which is free by the time the worker runs.
         let key = format!("own-{round}");
         let guard = self.locks.lock(format!("scale:{key}")).acquire().await?;
         let start = Instant::now();

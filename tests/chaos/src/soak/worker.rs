@@ -10,12 +10,12 @@ use tokio::sync::oneshot;
 use super::flags::Work;
 use super::log::Log;
 
-/// How soon the calls of a killed worker come back.
+/// The jobs of a killed worker are retried after this time.
 const LEASE: Duration = Duration::from_secs(2);
 
 #[tokio::main]
 pub(crate) async fn run(work: &Work) -> Result<()> {
-    // The poison's panics are wanted, and the judge sees what becomes of them.
+    // Poison jobs panic on purpose, so do not print that.
     std::panic::set_hook(Box::new(|_| {}));
     let log = Log::open(&work.log, work.life).await?;
     let owner = format!("life-{}", work.life);
@@ -23,7 +23,7 @@ pub(crate) async fn run(work: &Work) -> Result<()> {
     let (end, ended) = oneshot::channel();
     std::thread::spawn(move || {
         let mut rest = Vec::new();
-        // However it ends, that is the end.
+        // A read error also counts as the end of the input.
         let _ = std::io::stdin().read_to_end(&mut rest);
         end.send(())
     });

@@ -14,9 +14,9 @@ pub(crate) struct Workers {
     log: Log,
     alive: Vec<(u32, Owned)>,
     lives: u32,
-    /// By us.
+    /// The number of workers that were killed.
     pub(crate) kills: u32,
-    /// By the calls that take down whoever runs them.
+    /// The number of workers that a job has crashed.
     pub(crate) crashes: u32,
 }
 
@@ -56,12 +56,12 @@ impl Workers {
         Ok(())
     }
 
-    /// Kills one of them, whichever, and starts another.
+    /// Kills a random worker, and starts another.
     pub(crate) async fn kill_one(&mut self) -> Result<()> {
         self.kill(fastrand::usize(..self.alive.len())).await
     }
 
-    /// Kills those that wait for it in the middle of a job.
+    /// Kills the workers that have requested it in the middle of a job.
     pub(crate) async fn kill_victims(&mut self) -> Result<()> {
         while let Some(victim) = self.log.next_victim().await? {
             if let Some(index) = self.alive.iter().position(|(life, _)| *life == victim) {
@@ -79,13 +79,13 @@ impl Workers {
         self.add()
     }
 
-    /// Replaces those that went down by themselves.
+    /// Replaces the workers that have crashed.
     pub(crate) async fn look(&mut self) -> Result<()> {
         for index in (0..self.alive.len()).rev() {
             let Some(status) = self.alive[index].1.ended() else {
                 continue;
             };
-            // A poison takes it down by a signal; whatever else ends it is a fault of its own.
+            // A poison job aborts its worker with a signal. Any other exit is a bug.
             ensure!(status.code().is_none(), "a worker ended by itself: {status}");
             let (life, _) = self.alive.swap_remove(index);
             self.crashes += 1;
@@ -95,7 +95,7 @@ impl Workers {
         Ok(())
     }
 
-    /// Tells all of them to stop, and waits until they have.
+    /// Stops all workers, and waits for them to exit.
     pub(crate) async fn stop(mut self) -> Result<()> {
         for (_, process) in &mut self.alive {
             drop(process.child().stdin.take());

@@ -1,4 +1,4 @@
-//! One lock on the server, and what the scripts do to it.
+//! One lock on the server, and the effects of the scripts.
 
 use super::{Holders, MOST, Mode, Safeguard};
 use crate::TTL;
@@ -6,15 +6,15 @@ use crate::TTL;
 /// What the server has of one lock, without its queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Lock {
-    /// The key: the claim that made it, whose mode all holders have, and the ticks until it
+    /// The claim that created the key, whose mode all holders share, and the ticks until it
     /// expires.
     pub key: Option<(usize, u8)>,
-    /// The set of those who hold the lock together: the ticks until each claim's entry expires.
+    /// The holder set: the ticks until each claim's entry expires.
     pub set: [Option<u8>; MOST],
 }
 
 impl Lock {
-    /// Whether the key is the claim's own, or that of a group that it can be in.
+    /// Whether the key belongs to the claim, or to a compatible one.
     pub(super) fn is_of(&self, rules: &Holders, claim: usize) -> bool {
         self.key.is_some_and(|(first, _)| rules.limit(claim, first) > 0)
     }
@@ -23,7 +23,7 @@ impl Lock {
         self.set[claim].is_some() || rules.is_alone(claim) && self.is_of(rules, claim)
     }
 
-    /// Whether the claim gets the lock if it asks now, while those in `before` have waited longer.
+    /// Whether the claim can get the lock now, if the claims in `before` have waited longer.
     pub(super) fn admits(&self, rules: &Holders, claim: usize, before: &[usize]) -> bool {
         let ignores = |safeguard| rules.claims[claim].0 == Mode::Shared && !rules.has(safeguard);
         let fits = self.key.is_none() || self.is_of(rules, claim) || ignores(Safeguard::SharedComparesMode);

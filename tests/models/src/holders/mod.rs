@@ -1,14 +1,12 @@
-//! Locks with more than one holder, and claims for two keys: who gets a lock, who waits, and who is
-//! told when.
+//! Shared locks, permits and claims for two keys: grants, wait queues and notifications.
 //!
-//! A request and its reply are one step. A claim that has ended may begin anew, so there is no end
-//! of claims.
+//! A request and its reply are one step. A claim that has ended may start again.
 //!
-//! The model leaves out what [`lease`](crate::lease) has: lost replies, clocks that differ, fencing
-//! tokens. It also leaves out clients that take a free key without a look at the queue, a set that
-//! is deleted without its key, and different ttls. A cancelled waiter and a queue position that
-//! expires are the same step. Waiters have timers: what comes of time or of an operator, they find
-//! by themselves. In a cluster, a hold ends and a waiter changes queues in one step.
+//! The model leaves out lost replies, clock drift and fencing tokens, which [`lease`](crate::lease)
+//! covers. It also leaves out clients that ignore the wait queue, a holder set that is deleted
+//! without its key, and different ttls. A cancelled waiter and an expired queue entry are the same
+//! step. Waiters notice an expiry or a forced release by their own timers. In a cluster, a hold
+//! ends and a waiter changes queues in one step.
 
 mod lock;
 mod moves;
@@ -17,10 +15,10 @@ mod properties;
 pub use lock::Lock;
 pub use moves::Move;
 
-/// How many claims there may be at a time.
+/// The maximum number of claims.
 pub const MOST: usize = 4;
 
-/// A rule that can be taken out.
+/// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
     /// A claim with n permits joins fewer than n holders, not n.
@@ -37,8 +35,7 @@ pub enum Safeguard {
     RenewalComparesTime,
     /// The last one that leaves a set deletes the key only if it is that group's.
     ReleaseComparesKey,
-    /// Each change tells the next waiter that can have the lock, not only one that leaves the lock
-    /// free.
+    /// Every change notifies the next eligible waiter, even if the lock is not free.
     EveryChangeTells,
     /// A claim that goes from one queue to another is not refused because of waiters that came
     /// after it.
@@ -52,26 +49,26 @@ pub enum Safeguard {
 /// How a claim wants to hold its locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// With nobody beside it.
+    /// As the only holder.
     Alone,
-    /// Beside other shared holders.
+    /// Together with other shared holders.
     Shared,
-    /// As one of at most so many holders with permits.
+    /// As one of at most this many holders.
     Permits(usize),
 }
 
-/// What is asked for, and what is taken out.
+/// The claims, and the removed safeguard.
 #[derive(Debug, Clone)]
 pub struct Holders {
     /// The claims: the mode, and the keys in the caller's order.
     pub claims: &'static [(Mode, &'static [usize])],
     /// The two keys are on two nodes.
     pub is_cluster: bool,
-    /// The rule that is taken out.
+    /// The safeguard that is removed.
     pub without: Option<Safeguard>,
 }
 
-/// One state of everything.
+/// One state of the whole system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct World {
     /// The two locks.
@@ -80,23 +77,23 @@ pub struct World {
     pub claims: [Claim; MOST],
     /// The claims that were refused and do not hold their locks yet, the oldest first.
     pub order: Vec<usize>,
-    /// In the last step, somebody came to hold before a claim that had waited longer to be alone.
+    /// In the last step, a claim overtook an older exclusive waiter.
     pub passed_over: bool,
     /// In the last step, a waiter was given the lock.
     pub handed_off: bool,
 }
 
-/// One claim on its way.
+/// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Claim {
-    /// How many of its keys it has taken. With all of them it holds, or has lost them without
-    /// having noticed.
+    /// The number of keys that it has acquired. With all of them it is a holder, though it may have
+    /// lost them unnoticed.
     pub taken: usize,
     /// The ticks until its deadline, which counts from its first key.
     pub left: u8,
     /// The lock in whose queue it is.
     pub queue: Option<usize>,
-    /// It is in a queue and about to ask: it was told to, or its timer has run out.
+    /// It is in a queue, and was notified or its timer has fired.
     pub is_told: bool,
     /// In a cluster: it was refused, and has not yet given back what it has taken.
     pub is_refused: bool,
@@ -113,8 +110,7 @@ impl Holders {
         self.claims[claim].0 == Mode::Alone
     }
 
-    /// How many may hold a lock together, in the eyes of the one claim, if the other one is among
-    /// them.
+    /// The number of holders that claim `one` allows if `other` is among them.
     fn limit(&self, one: usize, other: usize) -> usize {
         match (self.claims[one].0, self.claims[other].0) {
             (Mode::Shared, Mode::Shared) => MOST,

@@ -1,4 +1,4 @@
-//! The steps: who may do what when, and what comes of it.
+//! The actions, their preconditions and their effects.
 
 use stateright::{Model, Property};
 
@@ -12,11 +12,11 @@ pub enum Move {
     Tick,
     /// An operator deletes the key.
     Delete(usize),
-    /// Asks for all keys. In a cluster: asks for the next one, or gives the first one back.
+    /// Requests all keys. In a cluster, requests the next one or releases the first.
     Ask(usize),
-    /// Renews. After the deadline, this is a request that was under way for long.
+    /// Renews. After the deadline, this stands for a delayed request.
     Renew(usize),
-    /// Releases what it has, also after the deadline. Or waits no longer.
+    /// Releases its locks, even after the deadline, or stops waiting.
     End(usize),
 }
 
@@ -141,8 +141,8 @@ impl Holders {
         }
     }
 
-    /// The first waiter that can have the lock is told to ask. One with `Alone` and a single key is
-    /// given it immediately.
+    /// Notifies the first eligible waiter. An exclusive waiter for a single key is granted the lock
+    /// directly.
     fn tell_next(&self, world: &mut World, lock: usize) {
         let tells = world.locks[lock].key.is_none() || self.has(Safeguard::EveryChangeTells);
         let waits = |claim: usize| world.claims[claim].queue == Some(lock) && self.admits(world, lock, claim);

@@ -1,4 +1,4 @@
-//! What must hold in every state, and what must happen in some.
+//! The invariants, and the states that must be reachable.
 
 use stateright::{Model, Property};
 
@@ -31,7 +31,7 @@ pub(super) fn all() -> Vec<Property<Holders>> {
             model.each(|lock, claim| !waits(&world.claims[claim]) || !world.locks[lock].has(model, claim))
         }),
         Property::always("somebody wakes the waiters", |model: &Holders, world: &World| {
-            // A claim that was refused tells others when it gives back what it has.
+            // A refused claim notifies other waiters when it releases its first key.
             let tells = |claim: &Claim, lock| claim.is_refused || claim.is_told && claim.queue == Some(lock);
             let is_awake = |lock| world.claims.iter().any(|claim| tells(claim, lock));
             let keys = |claim: usize| model.claims[claim].1.iter();
@@ -59,15 +59,15 @@ impl Holders {
         (0..self.claims.len()).all(|claim| is_so(0, claim) && is_so(1, claim))
     }
 
-    /// Whose bodies may continue under each lock. Those whose key was deleted do not count: they
-    /// continue until they renew.
+    /// The active holders of each lock. Holders of a deleted key do not count, because they
+    /// continue until their next renewal.
     fn groups(&self, world: &World) -> [Vec<usize>; 2] {
         let has = |claim: usize, lock| self.claims[claim].1.contains(&lock) && !world.claims[claim].is_deleted[lock];
         let holds = |claim, lock| has(claim, lock) && world.claims[claim].left > 0 && self.has_all(world, claim);
         [0, 1].map(|lock| (0..self.claims.len()).filter(|claim| holds(*claim, lock)).collect())
     }
 
-    /// Whether somebody comes to hold if all take their steps in turn.
+    /// Whether some claim gets its locks if all take turns.
     fn goes_on(&self, world: &World) -> bool {
         let mut world = world.clone();
         for claim in (0..self.claims.len()).cycle().take(60) {

@@ -1,25 +1,25 @@
-//! A client: what it believes, what it waits for, and what it has sent and forgotten.
+//! A client: its phase, its pending request, and its abandoned requests.
 
 use super::server::{Answer, Request};
 use super::{Lease, Safeguard};
 use crate::{DRIFT, NOW, TTL};
 
-/// One claim on its way.
+/// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Client {
-    /// How far it is.
+    /// Its phase.
     pub phase: Phase,
     /// The request whose answer it waits for.
     pub call: Option<Call>,
     /// Its requests that may still arrive, though nobody waits for their answers.
     pub late: Late,
-    /// An acquire was not answered, and may arrive after the next release (`InFlight::Lost`).
+    /// An acquire got no reply, and may arrive after the next release (`InFlight::Lost`).
     pub doubtful: bool,
     /// For the properties: the server has granted its claim.
     pub granted: bool,
 }
 
-/// How far a claim is.
+/// The phase of a claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
     /// Before its first request.
@@ -27,39 +27,39 @@ pub enum Phase {
     Idle,
     /// `acquire::call::Call`
     Asking {
-        /// How often it has asked.
+        /// The number of its attempts.
         tries: u8,
     },
     /// `LeaseState::Held`, or lost by its deadline without having noticed.
     Held {
-        /// Valid before this, by its own clock.
+        /// The end of the lease, by the client's clock.
         deadline: u8,
-        /// How often it has asked for a renewal.
+        /// The number of its renewals.
         renewals: u8,
     },
-    /// `release::start`, `ReleaseRetries::give_up`: deleting what may be its own.
+    /// It releases the lock in case it has it: `release::start`, `ReleaseRetries::give_up`.
     Clearing,
     /// It sends nothing more.
     Over,
 }
 
-/// A request, and how far it is.
+/// A pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Call {
-    /// What was asked.
+    /// The kind of request.
     pub request: Request,
     /// The client's clock before it was sent.
     pub sent: u8,
-    /// Where it is.
+    /// Its stage.
     pub stage: Stage,
 }
 
-/// Where a request is.
+/// The stage of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stage {
     /// On its way to the server.
     Sent,
-    /// Done, and the answer is on its way back.
+    /// Executed, with the reply in flight.
     Answered(Answer),
 }
 
@@ -77,7 +77,6 @@ pub struct Late {
 impl Client {
     /// Whether its body may continue: the lease is held, and its deadline is ahead
     /// (`LeaseInner::state`).
-    #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
@@ -85,9 +84,8 @@ impl Client {
     /// Sends a request and waits for its answer.
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
-            // The runtime continues for ten seconds after the first answer instead
-            // (`LATE_REQUEST_PERIOD`), because TCP times out a request by then; the model knows
-            // when the last one has arrived or is gone.
+            // The runtime instead repeats the release for ten seconds (`LATE_REQUEST_PERIOD`), by
+            // when TCP has given up. The model knows when the last acquire has arrived or is lost.
             self.doubtful &= self.late.acquires > 0;
         }
         self.call = Some(Call {
@@ -117,7 +115,7 @@ impl Client {
         }
     }
 
-    /// Forgets what cannot matter any more, so that fewer states differ.
+    /// Clears irrelevant fields, to reduce the number of states.
     pub(super) fn settle(&mut self) {
         if let Some(call) = &mut self.call
             && call.request == Request::Release
@@ -154,7 +152,6 @@ impl Late {
     }
 
     /// Whether anything may still arrive.
-    #[must_use]
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }

@@ -13,13 +13,13 @@ pub use server::{Answer, Request, Server};
 
 use stateright::{Model, Property};
 
-/// A rule that keeps leases apart, and can be taken out.
+/// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
     /// A deadline counts from before the request was sent, not from its answer (`Call::request`,
     /// `renewal::renew_batch`: `sent`).
     DeadlineFromSend,
-    /// The deadline keeps away from the server's by what clocks differ (`lease::state::deadline`).
+    /// The deadline allows for clock drift (`lease::state::deadline`).
     Drift,
     /// A release deletes the claim's own value only (`release.lua`).
     ReleaseCompares,
@@ -31,48 +31,48 @@ pub enum Safeguard {
     UnknownIsNoGrant,
     /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
     ExpiryWithTheKey,
-    /// A caller that is cancelled after an unknown outcome deletes what may have come of it
+    /// A caller that is cancelled after an unknown outcome releases the lock
     /// (`ReleaseRetries::give_up`).
     ClearUp,
     /// The deletion is repeated as long as a lost request may arrive (`LATE_REQUEST_PERIOD`).
     ClearUpAgain,
-    /// The fencing counter is a key of its own, that no release and no expiry takes away
+    /// The fencing counter is a separate key, which survives releases and expiry
     /// (`lib/fences.lua`).
     CounterOutlivesKey,
 }
 
-/// The bounds, and what is taken out.
+/// The bounds, and the removed safeguard.
 #[derive(Debug, Clone)]
 pub struct Lease {
     /// How many claims.
     pub clients: usize,
-    /// How often one claim may ask to acquire.
+    /// The maximum number of attempts for each claim.
     pub tries: u8,
-    /// How often one hold may ask to be renewed.
+    /// The maximum number of renewals for each hold.
     pub renewals: u8,
-    /// The rule that is taken out.
+    /// The safeguard that is removed.
     pub without: Option<Safeguard>,
 }
 
-/// One state of everything.
+/// One state of the whole system.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct World {
     /// The server. Its clock differs from the clients' by at most [`SKEW`](crate::SKEW) over a ttl.
     pub server: Server,
     /// The claims.
     pub clients: Vec<Client>,
-    /// For the properties alone: nobody in the model reads it.
+    /// Only the properties read this.
     pub seen: Seen,
 }
 
-/// What an outside observer records: the highest fencing token for good, the rest for one step.
+/// Facts for the properties. All but `highest` describe only the last step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Seen {
-    /// The highest fencing token that somebody came to hold.
+    /// The highest fencing token of any holder so far.
     pub highest: Option<u8>,
-    /// Somebody came to hold after somebody else.
+    /// A second holder has started.
     pub handed_off: bool,
-    /// Somebody came to hold with a fencing token that was not above all earlier ones.
+    /// A new holder's fencing token was not above all earlier ones.
     pub fence_not_above: bool,
     /// A claim was refused because of its own key.
     pub refused_by_itself: bool,
@@ -96,8 +96,7 @@ impl Seen {
 }
 
 impl Lease {
-    /// Whether the rule is in place.
-    #[must_use]
+    /// Whether the safeguard is in place.
     pub fn has(&self, safeguard: Safeguard) -> bool {
         self.without != Some(safeguard)
     }
@@ -155,11 +154,11 @@ impl World {
         }
     }
 
-    /// Claims differ by their history alone, so worlds that differ by their order are one state.
+    /// Claims are interchangeable, so sorting them merges symmetric states.
     fn sort_clients(&mut self) {
         let owner = self.server.key.map(|key| key.owner);
         let mut order: Vec<usize> = (0..self.clients.len()).collect();
-        // The owner of the key is told apart by more than what it knows itself.
+        // Two equal clients still differ if one of them owns the key.
         order.sort_by_key(|&index| (self.clients[index], owner == Some(index)));
         self.clients = order.iter().map(|&index| self.clients[index]).collect();
         if let Some(key) = &mut self.server.key {

@@ -1,4 +1,4 @@
-//! The steps: who may do what when, and what comes of it.
+//! The actions, their preconditions and their effects.
 
 use super::client::{Client, Phase, Stage};
 use super::server::{Answer, Request};
@@ -12,14 +12,14 @@ pub enum Move {
     Tick,
     /// The server's clock is fast: the key is gone a little early.
     ExpireEarly,
-    /// `Call::request`: asks, for the first time or again after an unknown outcome, with the
-    /// same token.
+    /// `Call::request`: sends an acquire, or repeats it with the same token after an unknown
+    /// outcome.
     Ask(usize),
     /// The request arrives at the server, which runs the script.
     Arrive(usize),
     /// The answer arrives: `Call::start_lease`, `LeaseInner::apply_reply`.
     Hear(usize),
-    /// The operation's own time is over, or its connection broke: the outcome is unknown.
+    /// The request times out or its connection breaks, so its outcome is unknown.
     TimeOut(usize),
     /// A request that nobody waits for arrives after all.
     ArriveLate(usize, Request),
@@ -29,9 +29,8 @@ pub enum Move {
     GiveUp(usize),
     /// `renewal::renew_batch`
     Renew(usize),
-    /// The last owner ends: `LeaseHandle::release`, `ReleaseRetries::release_now`. Also after the
-    /// deadline: a lease that expired by the clock is released too. And again, until there is an
-    /// answer: `ReleaseRetries::repeat`.
+    /// Sends a release, even after the deadline (`LeaseHandle::release`), and repeats it until
+    /// there is a reply (`ReleaseRetries::repeat`).
     Release(usize),
 }
 
@@ -44,7 +43,7 @@ impl Lease {
         for (claim, client) in world.clients.iter().enumerate() {
             if claim > 0 && world.clients[claim - 1] == *client && world.server.key.is_none_or(|key| key.owner != claim)
             {
-                // Its twin may do the same.
+                // An identical client has the same actions.
                 continue;
             }
             self.moves_of(claim, client, moves);
@@ -78,7 +77,7 @@ impl Lease {
                 }
                 moves.push(Move::Release(claim));
             }
-            // One release at a time, so that there is an end to it.
+            // Only one release may be in flight, to bound the number of states.
             Phase::Clearing if !waits && client.late.releases == 0 => moves.push(Move::Release(claim)),
             Phase::Asking { .. } | Phase::Clearing | Phase::Over => {}
         }
@@ -131,7 +130,7 @@ impl Lease {
             }
             Move::Release(claim) => {
                 let client = &mut world.clients[claim];
-                // The answer to a renewal that the release overtakes is not looked at
+                // The reply to a renewal that the release overtakes is ignored
                 // (`LeaseInner::apply_reply`).
                 client.stop_waiting();
                 client.phase = Phase::Clearing;
@@ -184,8 +183,8 @@ impl Lease {
                     world.seen.renewed = true;
                 }
             }
-            // The answer to a release. And `LostReason::Missing`, `LostReason::Taken` of a hold:
-            // nothing is released then, but for late acquires (`ReleaseRetries::give_up`).
+            // The reply to a release, or a renewal that finds the lease missing or taken. Only late
+            // acquires still need a release (`ReleaseRetries::give_up`).
             (Phase::Held { .. } | Phase::Clearing, _) => client.phase = self.after_release(client),
             (Phase::Idle | Phase::Over, _) => {}
         }

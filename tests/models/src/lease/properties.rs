@@ -1,4 +1,4 @@
-//! What must hold in every state, and what must happen in some.
+//! The invariants, and the states that must be reachable.
 
 use stateright::Property;
 
@@ -8,17 +8,17 @@ use crate::{NOW, TTL};
 
 /// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Whoever comes to hold has a higher fencing token than everybody before.
+/// Each holder has a higher fencing token than all before.
 pub const FENCES_GROW: &str = "fences grow over holders";
-/// Who holds was granted the lock by the server.
+/// Every holder was granted the lock by the server.
 pub const UNKNOWN: &str = "unknown never runs a body";
 /// Only an acquire makes a key.
 pub const NO_CREATION: &str = "a renewal never creates a key";
 /// No key is older than its ttl, from the last request of its own claim.
 pub const TTL_ENDS: &str = "nothing outlives its ttl";
-/// A claim hears "busy" only while another one has the key.
+/// A claim is refused only while another one has the key.
 pub const NOT_BY_ITSELF: &str = "no claim is refused because of itself";
-/// When all claims are over and nothing is under way, there is no key.
+/// No key remains when all claims have ended and no request is in flight.
 pub const GIVEN_BACK: &str = "what nobody wants any more is given back";
 
 /// Every property.
@@ -41,7 +41,7 @@ pub(super) fn all() -> Vec<Property<Lease>> {
             let over = |client: &Client| client.phase == Phase::Over && client.late.is_none();
             !world.clients.iter().all(over) || world.server.key.is_none()
         }),
-        // Or the model would not get to what it is about.
+        // Without these, the invariants could hold vacuously.
         Property::sometimes("somebody holds", |_, world: &World| world.holders() == 1),
         Property::sometimes("a renewal moves a deadline", |_, world: &World| world.seen.renewed),
         Property::sometimes("one holds after the other", |_, world: &World| world.seen.handed_off),

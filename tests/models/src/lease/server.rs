@@ -25,7 +25,7 @@ pub struct Key {
     pub by_renewal: bool,
 }
 
-/// What a client asks for.
+/// A client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
     /// `acquire.lua`
@@ -36,7 +36,7 @@ pub enum Request {
     Release,
 }
 
-/// What the server says.
+/// The server's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Answer {
     /// Of an acquire: the claim holds the lock, with this fencing token.
@@ -54,7 +54,7 @@ pub enum Answer {
 }
 
 impl Server {
-    /// Does what `claim` asks for, in one step.
+    /// Executes a request of `claim` atomically.
     pub(super) fn apply(&mut self, rules: &Lease, claim: usize, request: Request) -> Answer {
         let own = self.key.is_some_and(|key| key.owner == claim);
         match request {
@@ -100,7 +100,7 @@ impl Server {
         self.key.is_some_and(|key| key.expires && NOW + SKEW >= key.armed + TTL)
     }
 
-    /// A tick has passed: what is over by the slowest clock is gone.
+    /// Advances the time, and expires the key if even the slowest clock would.
     pub(super) fn tick(&mut self, rules: &Lease) {
         if let Some(key) = &mut self.key {
             key.armed = key.armed.saturating_sub(1);

@@ -3,42 +3,41 @@
 use super::{Redlock, Safeguard};
 use crate::{DRIFT, NOW};
 
-/// One claim on its way.
+/// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
-    /// How far it is.
+    /// Its phase.
     pub phase: Phase,
-    /// The fencing token that goes with its request for votes, for as long as one of them is under
-    /// way or may decide.
+    /// The proposed fencing token, while a vote is in flight or undecided.
     pub proposal: u8,
 }
 
-/// How far a claim is.
+/// The phase of a claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
     /// Before its first request.
     #[default]
     Idle,
-    /// All members were asked.
+    /// The acquire was sent to all servers.
     Asking {
-        /// The clock before that.
+        /// The time just before the requests.
         sent: u8,
     },
-    /// A majority has granted, but not all of it counts for the proposal; a fencing token above all
-    /// of it is written back.
+    /// A majority has granted, but too few have accepted the proposal. A higher fencing token is
+    /// being written back.
     Raising {
         /// The clock before the first request.
         sent: u8,
-        /// Above the votes.
+        /// The fencing token, which is above all votes.
         fence: u8,
     },
     /// `LeaseState::Held`, or lost by its deadline without having noticed.
     Held {
-        /// Valid before this, by its own clock.
+        /// The end of the lease, by the client's clock.
         deadline: u8,
         /// A round of renewal is under way, and this was the clock before it.
         round: Option<u8>,
-        /// How often it has asked for a renewal.
+        /// The number of its renewals.
         renewals: u8,
     },
     /// It has ended or was cancelled. Its releases, and a late acquire, may still be under way.
@@ -48,7 +47,6 @@ pub enum Phase {
 impl Claim {
     /// Whether its body may continue: the lease is held, and its deadline is ahead
     /// (`LeaseInner::state`).
-    #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
@@ -76,7 +74,7 @@ impl Claim {
         }
     }
 
-    /// A lease whose time is over stays lost, whatever its renewal brings.
+    /// An expired lease stays lost, even if its renewal succeeds.
     pub(super) fn settle(&mut self, rules: &Redlock) {
         match &mut self.phase {
             Phase::Held { deadline, round, .. } if NOW >= *deadline => (*deadline, *round) = (0, None),

@@ -1,4 +1,4 @@
-//! One of the servers, and what is between it and each claim.
+//! One server, and its messages with each claim.
 
 use super::{MOST, Phase, Redlock, Safeguard};
 use crate::{NOW, SKEW};
@@ -27,12 +27,12 @@ pub struct Key {
     pub armed: u8,
 }
 
-/// What is under way between one claim and one member.
+/// The messages between one claim and one server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Link {
     /// An acquire that has not arrived yet; perhaps nobody waits for its answer any more.
     pub acquire: bool,
-    /// The member has granted, as far as the claim has heard.
+    /// The vote that the claim has received.
     pub vote: Option<Vote>,
     /// The claim knows that it held the lock there when the member's counter was at its fencing
     /// token or above.
@@ -43,12 +43,12 @@ pub struct Link {
     pub release: bool,
 }
 
-/// What a member says beside "granted".
+/// What a server reports together with a grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Vote {
     /// Its counter was below the proposal, and is there now.
     Counted,
-    /// Its counter had come so far before, or further.
+    /// Its counter was already at the proposal or above.
     Ahead(u8),
 }
 
@@ -64,12 +64,11 @@ impl Member {
     }
 
     /// Whether the key has this claim's value.
-    #[must_use]
     pub fn is_held_by(&self, claim: usize) -> bool {
         self.key.is_some_and(|key| key.owner == claim)
     }
 
-    /// `acquire_vote.lua`; nothing because another claim holds the lock.
+    /// `acquire_vote.lua`. Returns `None` if another claim holds the lock.
     pub(super) fn acquire(&mut self, claim: usize, proposal: u8, rules: &Redlock) -> Option<Vote> {
         if self.key.is_some_and(|key| key.owner != claim) {
             return None;
@@ -112,7 +111,7 @@ impl Member {
         self.key.is_some_and(|key| NOW + SKEW >= key.armed + ttl)
     }
 
-    /// A tick has passed: what is over by the slowest clock is gone.
+    /// Advances the time, and expires the key if even the slowest clock would.
     pub(super) fn tick(&mut self, ttl: u8) {
         let armed = self.key.as_mut().map(|key| &mut key.armed);
         for time in armed.into_iter().chain(self.restarted.as_mut()) {
@@ -131,7 +130,7 @@ impl Member {
 }
 
 impl Link {
-    /// Forgets what its claim does not look at any more.
+    /// Clears the fields that the claim no longer reads.
     pub(super) fn settle(&mut self, phase: Phase) {
         if !matches!(phase, Phase::Asking { .. }) {
             self.vote = None;

@@ -1,8 +1,8 @@
-//! A majority of three servers, with one order of fencing tokens for all of them.
+//! Redlock on three servers, with fencing tokens.
 //!
-//! A request to a member and its answer are one step, in which the answer may be lost; what takes
-//! time is when it arrives, and when the claim decides. Members are alike, so states that differ by
-//! their order are one state.
+//! A request and its reply are one step, and the reply may be lost. Time passes before a request
+//! arrives, and before the claim decides. Servers are interchangeable, so symmetric states are
+//! merged.
 
 mod claim;
 mod member;
@@ -20,34 +20,32 @@ use crate::NOW;
 /// How many members make a majority.
 pub const QUORUM: usize = 2;
 
-/// How many claims there may be.
+/// The maximum number of claims.
 pub const MOST: usize = 3;
 
-/// A rule that keeps leases and fencing tokens in order, and can be taken out.
+/// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A vote counts up to the claim's proposal, in the step that grants: the proposal is known to
-    /// whoever is counted.
+    /// A server raises its counter to the proposal in the same step in which it grants.
     VoteCounts,
     /// A member whose counter has come as far as the proposal does not count for it.
     VoteCompares,
-    /// Where too few count, a fencing token above the votes is on a majority before the grant is
-    /// given out (`raise_fence_counter.lua`).
+    /// If too few servers accept the proposal, a higher fencing token is written to a majority
+    /// before the hold starts (`raise_fence_counter.lua`).
     FenceWriteBack,
-    /// Only members where the claim holds the lock at that moment make this majority. Another one
-    /// may have granted the next holder's claim before, and never tells that one of the fencing
-    /// token.
+    /// The write-back counts only on servers where the claim still holds the lock. Another server
+    /// may already have voted for the next holder, which would never see the token.
     RaiseCompares,
     /// A deadline counts from before the first request of the attempt (`Call::request`: `sent`).
     DeadlineFromSend,
-    /// The deadline keeps away from the servers' by what clocks differ (`lease::state::deadline`).
+    /// The deadline allows for clock drift (`lease::state::deadline`).
     Drift,
     /// A member that has lost its data does not vote before every lease that it knew is over.
     DelayedRestart,
     /// Its fencing counter is raised to the others' before it votes again.
     AdmissionRaises,
-    /// For that it hears a majority, itself not counted: with three members both others. One alone
-    /// may not be of the majority that has the highest fencing token.
+    /// To do so, it reads a majority without itself, which here is both others. A single one may
+    /// not know the highest fencing token.
     AdmissionHearsMajority,
     /// A release deletes the claim's own value only (`release.lua`): it goes to all members, also
     /// to those that have refused.
@@ -56,60 +54,57 @@ pub enum Safeguard {
     RenewalMajority,
 }
 
-/// The bounds, and what is taken out.
+/// The bounds, and the removed safeguard.
 #[derive(Debug, Clone)]
 pub struct Redlock {
-    /// How many claims: two rivals, and after one of them a third.
+    /// The number of claims. A third one starts only after another has ended.
     pub claims: usize,
     /// How long a key lives after it was armed: at most [`NOW`].
     pub ttl: u8,
-    /// Time passes. Without it, more claims can be looked at.
+    /// Whether time passes. Without it, the model can afford more claims.
     pub has_time: bool,
-    /// Members' clocks may be fast. A bound on fencing tokens alone can do without: exclusion is
-    /// what suffers.
+    /// Whether the servers' clocks may be fast. That matters for exclusion, but not for fencing
+    /// tokens.
     pub has_skew: bool,
-    /// Fencing tokens are counted. Without them there are fewer states: who holds does not depend
-    /// on them, because writing back only takes time, which a claim may also pass between its votes
-    /// and its decision.
+    /// Whether fencing tokens are modelled. Exclusion does not depend on them, because the
+    /// write-back only takes time.
     pub has_fences: bool,
-    /// A third vote may be missing in the count of fencing tokens, though the member has granted
-    /// it.
+    /// Whether the third vote may be lost after the server has granted.
     pub has_unheard_votes: bool,
-    /// How often one hold may ask to be renewed.
+    /// The maximum number of renewals for each hold.
     pub renewals: u8,
     /// How often a member may restart without its data.
     pub restarts: u8,
     /// A hold gives the key again to members that do not have it.
     pub repopulates: bool,
-    /// The members' fencing token counters at the beginning: earlier holds have left them
-    /// different.
+    /// The servers' initial counters, which earlier holds may have left different.
     pub counters: [u8; 3],
-    /// The rule that is taken out.
+    /// The safeguard that is removed.
     pub without: Option<Safeguard>,
 }
 
-/// One state of everything.
+/// One state of the whole system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct World {
-    /// The members. Their clocks differ from the claims' by at most [`SKEW`](crate::SKEW) over a
-    /// ttl. Each has what is between it and each claim.
+    /// The servers. Their clocks differ from the clients' by at most [`SKEW`](crate::SKEW) over a
+    /// ttl.
     pub members: [Member; 3],
     /// The claims; those beyond the model's number stay idle.
     pub claims: [Claim; MOST],
     /// Restarts that are left.
     pub restarts: u8,
-    /// For the properties alone: nobody in the model reads it.
+    /// Only the properties read this.
     pub seen: Seen,
 }
 
-/// What an outside observer records: the highest fencing token for good, the rest for one step.
+/// Facts for the properties. All but `highest` describe only the last step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seen {
-    /// The highest fencing token that somebody came to hold.
+    /// The highest fencing token of any holder so far.
     pub highest: Option<u8>,
-    /// Somebody came to hold after somebody else.
+    /// A second holder has started.
     pub handed_off: bool,
-    /// Somebody came to hold with a fencing token that was not above all earlier ones.
+    /// A new holder's fencing token was not above all earlier ones.
     pub fence_not_above: bool,
     /// A confirmed renewal has moved a deadline.
     pub renewed: bool,
@@ -118,8 +113,7 @@ pub struct Seen {
 }
 
 impl Redlock {
-    /// Whether the rule is in place.
-    #[must_use]
+    /// Whether the safeguard is in place.
     pub fn has(&self, safeguard: Safeguard) -> bool {
         self.without != Some(safeguard)
     }
@@ -160,8 +154,7 @@ impl Model for Redlock {
 }
 
 impl World {
-    /// Forgets what cannot matter any more, and puts members into order, so that fewer states
-    /// differ.
+    /// Clears irrelevant fields and sorts the servers, to reduce the number of states.
     fn settle(&mut self, rules: &Redlock) {
         for (number, claim) in self.claims.iter_mut().enumerate() {
             claim.settle(rules);
@@ -190,16 +183,15 @@ impl World {
         self.members.sort();
     }
 
-    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0. Not
-    /// while a member may still begin again with 0: until then the distance matters.
+    /// Shifts the fencing tokens so that the lowest is 0, because only their order matters. This is
+    /// valid only when no server can restart with a counter of 0.
     fn shift_fences(&mut self) {
         let mut fences = self.fences();
         let lowest = fences.iter().map(|fence| **fence).min().unwrap_or_default();
         for fence in &mut fences {
             **fence -= lowest;
         }
-        // A proposal that is below all of them stays so: with the lowest it is not above any
-        // either.
+        // A proposal below all tokens becomes equal to the lowest, which rejects it just the same.
         for claim in &mut self.claims {
             claim.proposal = claim.proposal.saturating_sub(lowest);
         }
@@ -232,7 +224,7 @@ impl World {
         proposals.chain(known).max().unwrap_or_default()
     }
 
-    /// The first two claims are alike, so a state in which each is the other one is the same.
+    /// The symmetric state in which the first two claims are swapped.
     fn with_rivals_swapped(&self) -> Self {
         let mut other = *self;
         other.claims.swap(0, 1);

@@ -1,4 +1,4 @@
-//! The steps: who may do what when, and what comes of it.
+//! The actions, their preconditions and their effects.
 
 use super::claim::{Claim, Phase};
 use super::{QUORUM, Redlock, Safeguard, Seen, Vote, World};
@@ -13,21 +13,19 @@ pub enum Move {
     ExpireEarly(usize),
     /// The member was killed and comes back without data.
     Restart(usize),
-    /// The member may vote again (delayed restart: its uptime is at least the longest ttl, its run
-    /// id differs from its marker's). With a second number, only that one of the others was heard.
+    /// The delayed restart ends, and the server may vote again. With a second number, it has read
+    /// only that other server's counter.
     Admit(usize, Option<usize>),
-    /// The backend's `acquire`: asks all members concurrently, and proposes a fencing token, the
-    /// second number. It comes from clocks, so it may be any.
+    /// The backend's `acquire` sends a request to all servers. The second number is the proposed
+    /// fencing token, which comes from a clock and may be anything.
     Ask(usize, u8),
-    /// An acquire arrives, and the claim hears of it; perhaps after the majority, the release or
-    /// the restart.
+    /// An acquire arrives and gets its reply, possibly after the decision, the release or a
+    /// restart.
     Arrive(usize, usize),
-    /// The backend's `acquire`: a majority has granted. Of three votes, that of the second number
-    /// may not have been heard yet, or never is. Where the majority counts for the proposal, it is
-    /// the hold's fencing token.
+    /// A majority has granted. The vote of the server with the second number is lost. If a majority
+    /// has accepted the proposal, it becomes the fencing token.
     Majority(usize, Option<usize>),
-    /// The same, but this took so long that the second question looks whether a majority still has
-    /// the lock.
+    /// The same, but so late that a second round must confirm the majority.
     LateMajority(usize),
     /// `raise_fence_counter.lua` on one member.
     Raise(usize, usize),
@@ -47,7 +45,7 @@ pub enum Move {
     RoundOver(usize),
     /// The hold gives the key again to a member that does not have it, by `acquire_vote.lua`.
     Repopulate(usize, usize),
-    /// The last owner ends: `LeaseHandle::release`, the backend's `release` to all members.
+    /// `LeaseHandle::release`: sends a release to all servers.
     Release(usize),
     /// A release arrives.
     ArriveRelease(usize, usize),
@@ -110,7 +108,7 @@ impl Redlock {
         let is_over = |claim: &Claim| claim.phase == Phase::Over;
         let in_time = |sent| NOW < Claim::deadline(self, sent);
         match claim.phase {
-            // The third claim is one of the processes again.
+            // The third claim is a retry of one of the first two.
             Phase::Idle if number < 2 || world.claims[..2].iter().any(is_over) => {
                 let proposals = if self.has_fences {
                     0..=world.highest_fence() + 1
@@ -310,7 +308,7 @@ impl Redlock {
                 link.vote = granted;
                 world.seen.voted_again = granted.is_some() && member.is_new;
             }
-            // `ServerRelease::send`: clears up what comes after the release.
+            // `ServerRelease::send` releases a grant that arrives after the release.
             Phase::Over => link.release = true,
             _ => {}
         }

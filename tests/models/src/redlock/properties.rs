@@ -1,4 +1,4 @@
-//! What must hold in every state, and what must happen in some.
+//! The invariants, and the states that must be reachable.
 
 use stateright::Property;
 
@@ -7,11 +7,11 @@ use crate::NOW;
 
 /// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Whoever comes to hold has a higher fencing token than everybody before.
+/// Each holder has a higher fencing token than all before.
 pub const FENCES_GROW: &str = "fences grow over holders";
 /// No key is older than its ttl.
 pub const TTL_ENDS: &str = "nothing outlives its ttl";
-/// When all claims are over and nothing is under way, no member has a key.
+/// No key remains when all claims have ended and no request is in flight.
 pub const GIVEN_BACK: &str = "what nobody wants any more is given back";
 
 /// Every property that the bounds allow.
@@ -33,7 +33,7 @@ pub(super) fn all(model: &Redlock) -> Vec<Property<Redlock>> {
             let under_way = world.count(|member| member.links.iter().any(|link| link.acquire || link.release));
             !is_over || under_way > 0 || world.count(|member| member.key.is_some()) == 0
         }),
-        // Or the model would not get to what it is about.
+        // Without these, the invariants could hold vacuously.
         Property::sometimes("somebody holds", |_, world: &World| {
             world.claims.iter().any(Claim::believes)
         }),

@@ -15,7 +15,7 @@ const PAIR: Lease = Lease {
     without: None,
 };
 
-/// Three claims, for accidents that need a third one.
+/// Three claims, for violations that need a third one.
 const TRIO: Lease = Lease {
     clients: 3,
     tries: 1,

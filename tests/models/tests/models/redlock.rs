@@ -5,7 +5,7 @@ use lock_models::redlock::{Redlock, Safeguard};
 
 use crate::{assert_safe, assert_violated};
 
-/// Two rivals, and whether one gets in beside the other.
+/// Two competing claims, without fencing tokens.
 const PAIR: Redlock = Redlock {
     claims: 2,
     ttl: 3,
@@ -20,7 +20,7 @@ const PAIR: Redlock = Redlock {
     without: None,
 };
 
-/// They renew, and give the key to members that have lost it.
+/// The claims renew, and restore the key on servers that have lost it.
 const RENEWING: Redlock = Redlock {
     renewals: 2,
     restarts: 1,
@@ -31,14 +31,14 @@ const RENEWING: Redlock = Redlock {
 /// A member loses its data.
 const RESTARTING: Redlock = Redlock { restarts: 1, ..PAIR };
 
-/// Three claims, for an accident that needs a third one and no time.
+/// Three claims, for violations that need a third one.
 const TRIO: Redlock = Redlock {
     claims: 3,
     has_time: false,
     ..PAIR
 };
 
-/// Two rivals and their fencing tokens, where earlier holds have left different counters.
+/// Two claims with fencing tokens, on servers whose counters differ.
 const FENCED: Redlock = Redlock {
     ttl: 2,
     has_fences: true,
@@ -47,7 +47,7 @@ const FENCED: Redlock = Redlock {
     ..PAIR
 };
 
-/// And a member loses its counter.
+/// The same, and a server loses its counter.
 const FENCED_RESTARTING: Redlock = Redlock {
     has_skew: false,
     has_unheard_votes: false,

@@ -15,7 +15,7 @@ const BOTH: [&str; 7] = [
     FENCES,
 ];
 
-/// A claim that wants the lock alone.
+/// An exclusive claim.
 fn alone(token: &str) -> String {
     format!("{token} m\tf\t5")
 }
@@ -81,7 +81,7 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     eval("acquire", keys, &arguments)
 }
 
-/// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.
+/// An exclusive request. A later grant has a ttl of 4 s.
 fn acquire_alone(token: &str) -> Step {
     let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
     eval(
@@ -113,7 +113,7 @@ fn inspect() -> Step {
     eval("inspect", &["lock:a", "waiters", "holders"], &["100"])
 }
 
-/// The holders. Several requests of one millisecond have no order.
+/// The holders, in any order, because requests of one millisecond have none.
 fn holders() -> Step {
     ask("ZRANGE holders 0 -1").compared(As::AnyOrder)
 }

@@ -1,4 +1,4 @@
-//! The scripts that need no queue.
+//! The scripts for locks without a wait queue, for Redlock votes, and for fencing tokens.
 
 use super::{As, Case, ask, eval, xadd};
 

@@ -25,13 +25,13 @@ pub trait Target {
     fn send(&mut self, connection: usize, bytes: &[u8]);
     /// Waits for the next bytes of a connection.
     fn receive(&mut self, connection: usize) -> Vec<u8>;
-    /// Waits so long.
+    /// Lets `time` pass.
     fn wait(&mut self, time: Duration);
 }
 
 /// Steps that begin on an empty server.
 pub struct Case {
-    /// The sentence that it shows.
+    /// The behaviour that it checks.
     pub name: &'static str,
     steps: Vec<Step>,
 }
@@ -71,7 +71,6 @@ enum As {
 
 /// The cases for commands and the Lua binding. Their keys live for minutes, so a slow machine gets
 /// the same replies.
-#[must_use]
 pub fn server() -> Vec<Case> {
     let groups = [
         commands::data(),
@@ -83,9 +82,8 @@ pub fn server() -> Vec<Case> {
     groups.into_iter().flatten().collect()
 }
 
-/// The cases for branches of the scripts that a test can hardly reach through the library. They
-/// depend on milliseconds, so they need the simulated server's clock.
-#[must_use]
+/// The cases for rare branches of the scripts, which tests can hardly reach through the library.
+/// They depend on milliseconds, so they need the simulated server's clock.
 pub fn scripts() -> Vec<Case> {
     let groups = [
         locks::acquire(),
@@ -111,10 +109,6 @@ impl Case {
     }
 
     /// Runs it on an empty server. Returns a line for each reply.
-    ///
-    /// # Panics
-    ///
-    /// If a key does not expire in time.
     pub fn run(&self, target: &mut dyn Target) -> Vec<String> {
         let mut transcript = transcript::Transcript::default();
         let steps = self.steps.iter().flat_map(|step| match step {
@@ -173,7 +167,7 @@ fn ask(commands: &str) -> Step {
     }
 }
 
-/// A command of words that may have spaces in them.
+/// A command whose arguments may contain spaces.
 fn words(words: &[&str]) -> Step {
     let words = words.iter().map(|word| word.as_bytes().to_vec()).collect();
     Step::Ask(0, words, 1, As::Ordered)
@@ -184,7 +178,7 @@ fn xadd(stream: &str, id: &str) -> Step {
     words(&["XADD", stream, "MAXLEN", "~", "1", id, "f", ""])
 }
 
-/// A command of words, over this connection.
+/// A command over this connection.
 fn on(connection: usize, words: &str) -> Step {
     let words = words.split(' ').map(|word| word.as_bytes().to_vec()).collect();
     Step::Ask(connection, words, 1, As::Ordered)
@@ -218,11 +212,6 @@ impl Step {
 }
 
 /// The source of a script of the library, by the name of its `static` in small letters.
-///
-/// # Panics
-///
-/// If the library has no such script.
-#[must_use]
 #[allow(clippy::expect_used, reason = "a case cannot run without its script")]
 pub fn library_script(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../lock-runtime/src/backend/redis/lua");

@@ -24,7 +24,6 @@ struct Connection {
 
 impl Simulated {
     /// An empty server of this version.
-    #[must_use]
     pub fn new(version: Version) -> Self {
         let mut server = Server::new("s1", ServerClock::default());
         server.version = version;

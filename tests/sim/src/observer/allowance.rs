@@ -1,13 +1,13 @@
-//! What the library does not promise to bear.
+//! The faults that exceed the library's assumptions, and excuse a violation.
 
 use std::time::Duration;
 
-/// When data was lost, and whether clocks are wrong beyond measure.
+/// The data losses of a run, and whether its clocks drift too much.
 #[derive(Debug)]
 pub struct Allowance {
     servers: usize,
     beyond: bool,
-    /// When which server forgot everything.
+    /// The time and the server of each data loss.
     losses: Vec<(Duration, usize)>,
 }
 
@@ -20,29 +20,25 @@ impl Allowance {
         }
     }
 
-    /// Whether clocks are wrong beyond measure.
-    #[must_use]
+    /// Whether the run exceeds the assumptions from the start.
     pub fn is_beyond(&self) -> bool {
         self.beyond
     }
 
-    /// A server forgot everything.
+    /// Records that a server has lost its data.
     pub fn lost(&mut self, server: usize, at: Duration) {
         self.losses.push((at, server));
     }
 
-    /// Whether two may have held one lock, of which the first was asked for at `from`.
+    /// Whether two holds may overlap if the first was requested at `from`.
     ///
-    /// One server that forgets its locks gives them out again. Of several, a minority may forget:
-    /// those that keep their data are needed for every majority, and who forgot does not vote for a
-    /// while.
-    #[must_use]
+    /// A single server that loses its data grants its locks again. With Redlock, a minority may
+    /// lose its data without that effect.
     pub fn covers(&self, from: Duration, to: Duration) -> bool {
         self.beyond || (self.servers == 1 && self.losses.iter().any(|(at, _)| (from..=to).contains(at)))
     }
 
-    /// How many servers may have forgotten a lease that was asked for at `from`.
-    #[must_use]
+    /// The number of servers that may have lost a lease that was requested at `from`.
     pub fn forgot(&self, from: Duration) -> usize {
         let mut servers: Vec<_> = self
             .losses

@@ -1,4 +1,4 @@
-//! The rules that no run may break.
+//! The invariants.
 
 use std::time::Duration;
 
@@ -13,9 +13,8 @@ const LAST_CALL: Duration = Duration::from_millis(1_500);
 const RESERVED_MS: i64 = 1_500 + 2 * 4_500;
 
 impl Observer {
-    /// Judges a new hold: its servers gave it the fencing token, which is the largest so far, and
-    /// nobody believes to hold the lock who excludes it. The fencing tokens of claims that can hold
-    /// a lock together say nothing about each other.
+    /// Checks a new hold: the servers have granted it, no conflicting holder is active, and its
+    /// fencing token is above those of all earlier conflicting holds.
     pub(super) fn judge_grant(&mut self, new: &Hold, at: Duration) {
         let id = self.holds.len();
         if new.value.is_none() {
@@ -60,8 +59,8 @@ impl Observer {
         }
     }
 
-    /// Looks at every lease of a process, inside of its runtime. `step`: the time between two such
-    /// looks.
+    /// Checks that a process is told when its leases expire. It must run inside the process's
+    /// runtime, once in each `step`.
     pub fn look(&mut self, machine: usize, now: Duration, step: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
@@ -71,7 +70,8 @@ impl Observer {
             let Some(lease) = &hold.lease else {
                 continue;
             };
-            // Reading an expired lease marks it as lost. So its own timer comes first.
+            // Reading an expired lease marks it as lost, so give its own timer one step to do that
+            // first.
             if now < hold.valid_until || now > hold.valid_until + step {
                 let remaining = lease.remaining();
                 if !remaining.is_zero() {
@@ -91,8 +91,8 @@ impl Observer {
         }
     }
 
-    /// No two processes believe to hold a lock that exclude each other, nobody has joined more
-    /// holders than it allows, and enough servers have each claim stored, for each of its locks.
+    /// Checks that no active holds conflict, that no semaphore is exceeded, and that a quorum
+    /// stores each active hold.
     pub fn compare(&mut self, servers: &[&Server], now: Duration) {
         let claimed: Vec<_> = (0..self.holds.len())
             .filter(|id| self.holds[*id].lease.is_some() && self.holds[*id].is_claimed(now))
@@ -112,8 +112,8 @@ impl Observer {
         }
     }
 
-    /// A claim with permits joins fewer holders than it has permits for. Those who join later may
-    /// have more. `claimed`: all holds that are valid now.
+    /// A claim must join fewer holders than it has permits. Later claims may allow more. `claimed`
+    /// has the holds that are valid now.
     fn count_holders(&mut self, id: HoldId, key: &str, claimed: &[HoldId], now: Duration) {
         let hold = &self.holds[id];
         let (Mode::Permits(most), Some(value)) = (hold.mode, &hold.value) else {
@@ -153,8 +153,7 @@ impl Observer {
         }
     }
 
-    /// When a body begins, so many servers know its fencing token that every later majority has one
-    /// of them.
+    /// Checks that a quorum knows each new fencing token, so that every later majority includes it.
     pub fn count_fences(&mut self, servers: &[&Server], now: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
@@ -184,9 +183,8 @@ impl Observer {
         }
     }
 
-    /// Every lock has a time to live, which is not longer than any process has asked for. So has
-    /// the set of its holders. A lock that is reserved for a waiter ends soon. What belongs to
-    /// waiters has some time to live, too.
+    /// Checks that no lock or holder set outlives the longest ttl, that reservations are short, and
+    /// that wait queues expire.
     pub fn no_lock_forever(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
         if self.allowance.is_beyond() {
             // If a clock goes back, its keys live longer.
@@ -225,8 +223,8 @@ impl Observer {
         for (index, server) in servers.iter().enumerate() {
             for (name, value, left) in server.keys(now) {
                 let is_wrong = if let Some(lock) = lock_of_holders(name) {
-                    // The holders of a lock are judged with the lock. If a clock goes back, a set
-                    // that had expired unnoticed exists again.
+                    // A holder set is checked together with its lock. If a clock goes back, an
+                    // expired set can reappear.
                     server.holders(&lock, now).is_empty() && (left.is_none() || !self.allowance.is_beyond())
                 } else if is_lock(name) && value.is_some_and(is_reserved) {
                     left.is_none_or(|left| left > RESERVED_MS)

@@ -1,4 +1,4 @@
-//! Sees all leases and all servers at the true time, and judges the run.
+//! Observes all leases and servers at the true time, and checks the invariants.
 
 mod allowance;
 mod judge;
@@ -24,15 +24,15 @@ use crate::trace::Trace;
 /// The number of a hold in a run.
 pub type HoldId = usize;
 
-/// What is known of a run.
+/// The state of a run, as seen from outside.
 pub struct Observer {
     /// All events.
     pub trace: Trace,
     /// The number of events of each kind.
     pub tally: Tally,
-    /// What the library does not promise to bear.
+    /// The faults that exceed the library's assumptions, and excuse a violation.
     pub allowance: Allowance,
-    /// The rules that were broken, in the order of time.
+    /// The violations, in order of time.
     pub violations: Vec<String>,
     /// The number of servers that must have a lease.
     quorum: usize,
@@ -48,19 +48,19 @@ pub struct Observer {
     kills: Vec<(usize, Duration)>,
     /// The time at which each machine's last manager began its shutdown.
     shutdowns: BTreeMap<usize, Duration>,
-    /// The broken rules that were allowed, so that each counts once.
+    /// The excused violations, so that each counts once.
     excused: BTreeSet<(String, Vec<HoldId>)>,
-    /// For each lock: what it protects.
+    /// The resource behind each lock.
     resources: BTreeMap<String, Resource>,
 }
 
 /// What a lock protects.
 #[derive(Default)]
 struct Resource {
-    /// The highest fencing token of a holder that had the lock alone.
+    /// The highest fencing token of an exclusive holder.
     alone: u64,
-    /// The highest fencing token of one of several holders. Their fencing tokens say nothing about
-    /// each other.
+    /// The highest fencing token of a reader or a permit holder. These have no order among
+    /// themselves.
     shared: u64,
 }
 
@@ -81,26 +81,26 @@ struct Hold {
     granted: Duration,
     /// The lease is valid at least until this time.
     valid_until: Duration,
-    /// The time at which its holder gave it up.
+    /// The time at which its holder released it.
     ended: Option<Duration>,
     /// The time at which its holder was notified of a loss, and the reason.
     lost: Option<(Duration, LostReason)>,
-    /// The check whether the servers know its fencing token was made.
+    /// Whether its fencing token has been checked against the servers.
     is_counted: bool,
 }
 
 impl Hold {
-    /// A key that both hold. `None`: they have nothing to do with each other.
+    /// A key that both hold, if there is one.
     fn common_key<'a>(&'a self, other: &Self) -> Option<&'a String> {
         self.keys.iter().find(|key| other.keys.contains(key))
     }
 
-    /// Whether both may hold a lock at the same time. One claim is only one of several holders.
+    /// Whether both may hold a lock at the same time. One claim must not back two holds.
     fn is_compatible(&self, other: &Self) -> bool {
         self.mode.is_compatible(other.mode) && (self.value.is_none() || self.value != other.value)
     }
 
-    /// Whether its holder believes to hold it at the true time `at`.
+    /// Whether its holder considers it valid at the true time `at`.
     fn is_claimed(&self, at: Duration) -> bool {
         self.ended.is_none_or(|ended| at < ended)
             && self.lost.is_none_or(|(lost, _)| at < lost)
@@ -110,7 +110,6 @@ impl Hold {
 
 impl Observer {
     /// An observer of a run with so many servers.
-    #[must_use]
     pub fn new(servers: usize, beyond: bool, printed: bool) -> Self {
         Self {
             trace: Trace::new(printed),
@@ -140,7 +139,7 @@ impl Observer {
         self.votes.join(lock, claim);
     }
 
-    /// A server was asked to release a lock for a claim. `found`: the claim had it.
+    /// A server has executed a release for a claim. `found` tells whether the claim held the lock.
     pub fn released(&mut self, server: usize, lock: &[u8], claim: &[u8], found: bool, at: Duration) {
         self.votes.release(server, lock, claim, found, at);
     }
@@ -179,7 +178,7 @@ impl Observer {
         self.tally.several += u64::from(keys.len() > 1);
         let locks: Vec<_> = keys.iter().map(|key| lock_of(key)).collect();
         let value = self.votes.claim(&locks, machine, fence);
-        // The process may have asked for it earlier, for another waiter.
+        // The process may have sent the request earlier, for another waiter.
         let granted = value
             .as_ref()
             .and_then(|claim| locks.iter().filter_map(|lock| self.votes.last(lock, claim)).min());
@@ -203,7 +202,7 @@ impl Observer {
         id
     }
 
-    /// The holder gives it up. `at` is only called if it had not done so before.
+    /// The holder releases it. `at` is called only the first time.
     pub fn ended(&mut self, id: HoldId, at: impl FnOnce() -> Duration) {
         if self.holds[id].ended.is_none() {
             let at = at();
@@ -236,7 +235,6 @@ impl Observer {
     }
 
     /// Whether the hold has ended or was lost.
-    #[must_use]
     pub fn is_over(&self, id: HoldId) -> bool {
         self.holds[id].lease.is_none() || self.holds[id].lost.is_some()
     }
@@ -251,8 +249,8 @@ impl Observer {
         }
     }
 
-    /// A body writes to what its lock protects. Returns whether its fencing token was high enough.
-    /// `believes`: the body has checked its lease.
+    /// A body writes to the resource. Returns whether its fencing token was accepted. `checked`
+    /// tells that the body has just found its lease valid.
     pub fn write(&mut self, id: HoldId, believes: bool, at: Duration) -> bool {
         let (fence, mode) = (self.holds[id].fence, self.holds[id].mode);
         for key in self.holds[id].keys.clone() {
@@ -278,15 +276,14 @@ impl Observer {
         true
     }
 
-    /// Records a broken rule.
+    /// Records a violation.
     pub fn violation(&mut self, at: Duration, text: &str) {
         let text = format!("at {:.3} ms: {text}", at.as_secs_f64() * 1_000.0);
         self.trace.add(at, &format!("VIOLATION {text}"));
         self.violations.push(text);
     }
 
-    /// Records a broken rule, which is allowed if clocks or data were worse than the library
-    /// promises to bear.
+    /// Records a violation, unless clock drift or data loss excuse it.
     fn fault(&mut self, at: Duration, holds: &[HoldId], what: &str, text: &str) {
         let spans = holds.iter().map(|id| (self.holds[*id].asked, self.holds[*id].granted));
         let from = spans.clone().map(|(asked, _)| asked).min().unwrap_or(at);

@@ -3,7 +3,7 @@
 /// Who else may hold a lock at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Nobody.
+    /// No other holder.
     Alone,
     /// All others with this mode.
     Shared,
@@ -13,7 +13,6 @@ pub enum Mode {
 
 impl Mode {
     /// Whether holders with these modes can hold a lock together.
-    #[must_use]
     pub fn is_compatible(self, other: Self) -> bool {
         matches!(
             (self, other),

@@ -1,4 +1,4 @@
-//! How often what happened.
+//! Counts the events of a run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,27 +8,27 @@ use lock_runtime::LostReason;
 /// Counts over one run, or over many.
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
-    /// Leases that were given out.
+    /// Granted leases.
     pub acquired: u64,
-    /// Acquires that found another holder until their time was over.
+    /// Acquires that ended with a conflict.
     pub conflicts: u64,
-    /// Acquires without a definite answer.
+    /// Acquires without a definite reply.
     pub unavailable: u64,
     /// Acquires that were cancelled half-way.
     pub abandoned: u64,
     /// Leases on several locks.
     pub several: u64,
-    /// Leases that began while others held the lock, too.
+    /// Leases that joined other holders.
     pub joined: u64,
     /// Re-entries into a hold.
     pub reentered: u64,
     /// Writes that a fencing token stopped.
     pub refused: u64,
-    /// What broke a rule where clocks or data were beyond what is promised.
+    /// Violations that clock drift or data loss excuse.
     pub allowed: u64,
-    /// Locks that a request took which arrived when its manager was shut down.
+    /// Locks taken by a request that arrived after its manager had shut down.
     pub late: u64,
-    /// Losses that were told, by reason.
+    /// Reported losses, by reason.
     pub lost: BTreeMap<String, u64>,
 }
 

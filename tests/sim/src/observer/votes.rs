@@ -37,8 +37,8 @@ impl Grants {
         self.servers.values().flatten().all(|fences| fences.start < fence)
     }
 
-    /// Whether the votes lead to just this fencing token. A majority's fencing token is the largest
-    /// vote, which is its proposal, or one above it.
+    /// Whether the votes produce exactly this fencing token, which is the highest vote or one above
+    /// it.
     fn lead_to(&self, fence: u64) -> bool {
         let largest = self.servers.values().flatten().map(|fences| fences.start).max();
         largest == Some(fence) || largest == Some(fence - 1)
@@ -106,13 +106,12 @@ impl Votes {
         (!grants.granted.is_empty()).then_some(grants.at)
     }
 
-    /// The claim of a new hold with this fencing token: one to which enough servers have granted
-    /// each of the locks.
+    /// Finds the claim behind a new hold. A quorum must have granted it each of the locks.
     ///
-    /// It is never a claim that was released: its process had given it up, whatever is granted to
-    /// it later. Only a claim for several locks continues after it has given one of them back. A
-    /// claim that became a hold before can only be one whose lease was handed off. Of several
-    /// claims, it is the one whose votes lead to just this fencing token, then the last one.
+    /// A released claim never qualifies, unless it is for several locks: such a claim continues
+    /// after it has given one back. A claim that backed an earlier hold qualifies only after a
+    /// hand-off. If several qualify, the one whose votes produce this fencing token wins, and then
+    /// the latest.
     pub(super) fn claim(&mut self, locks: &[Vec<u8>], machine: usize, fence: u64) -> Option<Vec<u8>> {
         let owner = format!(" m{machine}").into_bytes();
         let fits = |grants: &Grants| {
@@ -145,9 +144,8 @@ impl Votes {
         found
     }
 
-    /// Whether a grant with these fencing tokens can lead to a hold with this one. One server gives
-    /// out the fencing tokens themselves. Of several servers, no vote of the majority is above the
-    /// fencing token.
+    /// Whether a grant can produce this fencing token. A single server issues the token itself.
+    /// With Redlock, no vote of the majority is above it.
     fn fits(&self, granted: &Range<u64>, fence: u64) -> bool {
         if self.quorum == 1 {
             granted.contains(&fence)

@@ -1,4 +1,4 @@
-//! The ways to want a lock.
+//! The ways in which a task uses a lock.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{Context, Wanted, in_mode, request};
 use crate::observer::Mode;
 use crate::plan::{millis, pick};
 
-/// One task of a process, until the chaos is over.
+/// Runs random actions until the faults end.
 pub(super) async fn work(context: Context, manager: LockManager, mut rng: Rng) {
     while context.clock.now() < context.plan.chaos {
         let request = request(&context, &manager, &mut rng);
@@ -25,7 +25,7 @@ pub(super) async fn work(context: Context, manager: LockManager, mut rng: Rng) {
     }
 }
 
-/// With a guard.
+/// Acquires a guard.
 async fn guarded(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
     let asked = context.clock.now();
     let acquired = if rng.u32(..4) == 0 {
@@ -43,7 +43,7 @@ async fn guarded(context: &Context, Wanted { request, mode }: Wanted, rng: &mut 
     }
 }
 
-/// Works under a guard, and gives it back or drops it.
+/// Works under a guard, and then releases or drops it.
 async fn keep(context: &Context, guard: LockGuard, mode: Mode, asked: Duration, rng: &mut Rng) {
     let held = Held::new(context, guard.lease(), mode, asked);
     held.work(rng).await;
@@ -59,7 +59,7 @@ async fn keep(context: &Context, guard: LockGuard, mode: Mode, asked: Duration, 
     }
 }
 
-/// With a body, which may enter the lock once more.
+/// Runs a body, which may re-enter the lock.
 async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }: Wanted, rng: &mut Rng) {
     let asked = context.clock.now();
     let keeps_on = rng.u32(..4) == 0;
@@ -80,7 +80,7 @@ async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }
         *noted = Some(held.id());
         held.work(&mut inner).await;
         if enters {
-            // The lock for itself alone would be more than a shared lease has.
+            // Re-enter in the same mode, because a shared lease cannot become exclusive.
             let again = in_mode(manager.lock(lease.key().clone()), mode).reentrant();
             let again = again.acquire().await;
             enter(context, &held, &lease, again, &mut inner).await;
@@ -97,7 +97,7 @@ async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }
     }
 }
 
-/// Inside a body: the same hold, with the same fencing token.
+/// Checks that a re-entry shares the hold and its fencing token.
 async fn enter(
     context: &Context,
     held: &Held<'_>,
@@ -118,7 +118,7 @@ async fn enter(
                     .ensure_held()
                     .is_err_and(|error| error.lost_reason() == Some(LostReason::Missing))
             {
-                // What was ended well says so too, and then it was told to nobody.
+                // A released lease also reports `Missing`, but without notifying its watcher.
                 tokio::time::sleep(millis(2)).await;
                 if !context.observer().is_over(held.id()) {
                     context.violation("the end of a re-entry ended the hold");
@@ -130,7 +130,7 @@ async fn enter(
     }
 }
 
-/// Is cancelled halfway.
+/// Cancels an acquire after a random time.
 async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
     let asked = context.clock.now();
     let patience = millis(rng.u64(..60));
@@ -144,8 +144,8 @@ async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mu
     }
 }
 
-/// Is not polled for a while, perhaps for longer than its lease and its wait. Then it goes on, or
-/// is dropped.
+/// Stops polling an acquire, possibly for longer than its ttl and its wait. Then resumes or drops
+/// it.
 async fn neglected(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
     let asked = context.clock.now();
     let mut call = Box::pin(request.acquire());
@@ -168,7 +168,7 @@ async fn neglected(context: &Context, Wanted { request, mode }: Wanted, rng: &mu
     }
 }
 
-/// Asks who holds it.
+/// Inspects a lock.
 async fn inspect(context: &Context, manager: &LockManager, rng: &mut Rng) {
     let key = super::name(rng.usize(..context.plan.keys));
     match manager.inspect(key).await {

@@ -1,4 +1,4 @@
-//! Holding a lock, and telling the observer from the first moment to the last.
+//! Reports each hold to the observer.
 
 use std::time::Duration;
 
@@ -47,8 +47,8 @@ impl<'a> Held<'a> {
         self.id
     }
 
-    /// Writes now and then to what the lock protects. Some look before, as they should; the fencing
-    /// token stops the others.
+    /// Writes to the resource at random times. Some bodies check their lease first, and the fencing
+    /// token must stop the others.
     pub(super) async fn work(&self, rng: &mut Rng) {
         let longest = u64::try_from(self.context.plan.longest().as_millis()).unwrap_or(1_000);
         let length = match rng.u32(..5) {

@@ -1,5 +1,4 @@
-//! What a client process does: it wants locks, in every way there is, until the chaos is over; then
-//! once more in peace.
+//! The workload of a client process: random calls during the faults, and then a liveness check.
 
 mod actions;
 mod holding;
@@ -15,25 +14,25 @@ use crate::observer::{Mode, Observer};
 use crate::plan::{Plan, millis, pick};
 use crate::world::TrueClock;
 
-/// A process and what it may ask.
+/// The context of one client process.
 #[derive(Clone)]
 pub struct Context {
-    /// Which machine.
+    /// The machine's index.
     pub machine: usize,
-    /// Which life of it.
+    /// The number of times that the machine has started.
     pub life: u64,
     /// The true time.
     pub clock: TrueClock,
-    /// Is told everything.
+    /// The observer.
     pub observer: Arc<Mutex<Observer>>,
-    /// The run.
+    /// The plan of the run.
     pub plan: Arc<Plan>,
 }
 
-/// How long a lock may take to be free in peace. All leases, and a server's time without a vote,
-/// are shorter.
+/// The time within which each lock must be available after the faults. It exceeds all ttls and
+/// Redlock's delayed restart.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A shutdown's time for bodies, and for all of it.
+/// A shutdown's grace period, and the limit for the whole shutdown.
 const GRACE: Duration = Duration::from_secs(1);
 const SHUTDOWN: Duration = Duration::from_secs(6);
 
@@ -75,7 +74,7 @@ impl Context {
     }
 }
 
-/// The process, from its start to its end.
+/// The client process.
 pub async fn main(context: Context, network: Arc<dyn Network>) {
     let Some(manager) = connect(&context, network).await else {
         return;
@@ -129,12 +128,12 @@ async fn connect(context: &Context, network: Arc<dyn Network>) -> Option<LockMan
     }
 }
 
-/// Nothing is wrong any more: every lock can be had, kept, and given back, in every way.
+/// After the faults, each lock must be available in each mode.
 async fn in_peace(context: &Context, manager: &LockManager) {
     let plan = &context.plan;
     for key in 0..plan.keys {
         have(context, manager.lock(name(key)), Mode::Alone).await;
-        // Cancelled halfway, it leaves nothing behind either: not for a whole lease.
+        // A cancelled acquire must not leave the lock taken either.
         let request = manager.lock(name(key)).ttl(plan.longest());
         let patience = plan.latency.mul_f64(0.5) + millis(1);
         if let Ok(Ok(guard)) = tokio::time::timeout(patience, request.acquire()).await {
@@ -149,7 +148,7 @@ async fn in_peace(context: &Context, manager: &LockManager) {
     }
 }
 
-/// Gets the locks of the request, and gives them back.
+/// Acquires and releases the request's locks, which must succeed.
 async fn have(context: &Context, request: LockRequest, mode: Mode) {
     let asked = context.clock.now();
     let request = in_mode(request, mode).ttl(context.plan.longest()).wait(PATIENCE);
@@ -169,7 +168,7 @@ fn name(key: usize) -> String {
     format!("k{key}")
 }
 
-/// A request, and who else may hold its locks at the same time.
+/// A request and its mode.
 struct Wanted {
     request: LockRequest,
     mode: Mode,
@@ -183,7 +182,7 @@ fn in_mode(request: LockRequest, mode: Mode) -> LockRequest {
     }
 }
 
-/// A request with options by chance.
+/// A request with random options.
 fn request(context: &Context, manager: &LockManager, rng: &mut Rng) -> Wanted {
     let (plan, key) = (&context.plan, rng.usize(..context.plan.keys));
     // Redlock rejects the other modes.

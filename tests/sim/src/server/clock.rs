@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The time of a right clock when a simulation begins. It is fixed, so that a seed repeats its
-/// fencing tokens.
+/// The true time at the start of a simulation. It is fixed, so that a seed repeats its fencing
+/// tokens.
 const EPOCH: i64 = 1_800_000_000_000_000;
 
 /// Makes a server's time from the true time, which no process of the simulation knows.
@@ -17,7 +17,6 @@ pub struct ServerClock {
 
 impl ServerClock {
     /// Microseconds since 1970, at the true time `at`.
-    #[must_use]
     pub fn micros(self, at: Duration) -> i64 {
         let at = i64::try_from(at.as_micros()).unwrap_or(i64::MAX);
         EPOCH + at + at / 1_000 * self.faster / 1_000 + self.ahead

@@ -8,7 +8,6 @@ use super::version::Product;
 
 impl Server {
     /// The run id of this server process: 40 hexadecimal digits.
-    #[must_use]
     pub fn run_id(&self) -> String {
         let name: u64 = self
             .name

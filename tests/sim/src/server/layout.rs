@@ -54,7 +54,6 @@ impl Server {
         let Some(Value::SortedSet(set)) = set.and_then(|(name, ..)| self.store.value(name, now)) else {
             return Vec::new();
         };
-        #[allow(clippy::cast_possible_truncation, reason = "the scores are whole milliseconds")]
         let members = set.iter().map(|(value, until)| (value, *until as i64 - now / 1_000));
         members
             .filter(|(_, own)| *own > 0)

@@ -129,7 +129,6 @@ fn to_reply(value: Value) -> mlua::Result<Reply> {
     Ok(match value {
         Value::Boolean(true) => Reply::Int(1),
         Value::Integer(number) => Reply::Int(number),
-        #[allow(clippy::cast_possible_truncation, reason = "Redis drops the fraction")]
         Value::Number(number) => Reply::Int(number as i64),
         Value::String(text) => Reply::Bulk(text.as_bytes().to_vec()),
         Value::Table(table) => match (table.raw_get("err")?, table.raw_get("ok")?) {

@@ -67,7 +67,6 @@ pub struct Server {
 
 impl Server {
     /// An empty server that was not started yet.
-    #[must_use]
     pub fn new(name: impl Into<String>, clock: ServerClock) -> Self {
         Self {
             name: name.into(),

@@ -11,7 +11,7 @@ pub enum Reply {
     Error(String),
     /// A number.
     Int(i64),
-    /// A text.
+    /// A bulk string.
     Bulk(Vec<u8>),
     /// No value.
     Nil,
@@ -25,20 +25,17 @@ impl Reply {
     /// `+OK`.
     pub const OK: Self = Self::Status(Cow::Borrowed("OK"));
 
-    /// A text.
-    #[must_use]
+    /// A bulk string.
     pub fn bulk(text: impl Into<Vec<u8>>) -> Self {
         Self::Bulk(text.into())
     }
 
     /// An error: its code, a space, its text.
-    #[must_use]
     pub fn error(text: impl Into<String>) -> Self {
         Self::Error(text.into())
     }
 
     /// The bytes on the wire.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.write(&mut bytes);
@@ -70,21 +67,16 @@ fn line(bytes: &mut Vec<u8>, kind: char, text: &str) {
 }
 
 /// The bytes of a command.
-#[must_use]
 pub fn command(parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let bulks = parts.iter().map(|part| Reply::bulk(part.as_ref())).collect();
     Reply::Array(bulks).encode()
 }
 
-/// The bytes are no array of texts.
+/// The bytes are not an array of bulk strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoCommand;
 
 /// Removes the first command from `buffer` and returns it. `None`: it is incomplete.
-///
-/// # Errors
-///
-/// [`NoCommand`], after which a server closes the connection.
 pub fn next_command(buffer: &mut Vec<u8>) -> Result<Option<Vec<Vec<u8>>>, NoCommand> {
     let mut place = 0;
     let Some(count) = number(buffer, &mut place, b'*')? else {

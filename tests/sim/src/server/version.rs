@@ -35,7 +35,6 @@ impl Version {
     }
 
     /// Parses the `server` and the `version` of a reply to HELLO.
-    #[must_use]
     pub fn parse(server: &str, version: &str) -> Option<Self> {
         let product = match server {
             "redis" => Product::Redis,

@@ -1,20 +1,20 @@
-//! What goes wrong, and how it is put right again.
+//! Starts and ends the faults of the plan.
 
 use std::time::Duration;
 
 use super::{World, lock, machine, server};
 use crate::plan::{Fault, Kind};
 
-/// Where the plan stands.
+/// The progress through the plan's faults.
 #[derive(Default)]
 pub(super) struct Under {
-    /// So many faults have begun.
+    /// The number of faults that have started.
     begun: usize,
-    /// Those that have not ended.
+    /// The active faults.
     present: Vec<Fault>,
-    /// Servers that are down, and whether nobody was told.
+    /// The crashed servers, and whether each crash was silent.
     down: Vec<(usize, bool)>,
-    /// Everything was put right.
+    /// All faults have ended.
     calm: bool,
 }
 
@@ -25,7 +25,7 @@ impl Under {
 }
 
 impl World {
-    /// Begins and ends what is due; puts all right when the chaos is over.
+    /// Starts and ends the faults that are due.
     pub(super) fn faults(&mut self, now: Duration) -> std::io::Result<()> {
         if self.under.calm {
             return Ok(());
@@ -55,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether there is something to begin.
+    /// Starts a fault. Returns false if it does not apply now.
     fn begin(&mut self, fault: &Fault, now: Duration) -> bool {
         let plan = &self.plan;
         match fault.kind {
@@ -150,7 +150,7 @@ impl World {
         self.sim.bounce(server(index));
     }
 
-    /// What later faults may have left behind.
+    /// Resets all links, which overlapping faults may have left held or slow.
     fn put_right(&mut self) {
         for one in 0..self.plan.machines {
             for other in 0..self.plan.servers {

@@ -1,4 +1,4 @@
-//! A simulated server's software: it accepts, reads commands, and answers.
+//! The network side of a simulated server.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use crate::server::{Server, resp};
 /// Where every server listens.
 pub(super) const PORT: u16 = 6379;
 
-/// A server and the switch that makes it hang.
+/// A server that can be frozen.
 #[derive(Clone)]
 pub(super) struct Host {
     server: Arc<Mutex<Server>>,
@@ -39,7 +39,7 @@ impl Host {
         self.server.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on it carries out nothing, or all that has come.
+    /// Stops or resumes the execution of commands.
     pub(super) fn freeze(&self, frozen: bool) {
         let (state, changed) = &*self.frozen;
         state.store(frozen, Ordering::Relaxed);
@@ -53,7 +53,7 @@ impl Host {
         }
     }
 
-    /// One life of the software.
+    /// Runs the server until it crashes.
     pub(super) async fn serve(self) -> turmoil::Result {
         self.server().start(turmoil::sim_elapsed().unwrap_or_default());
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
@@ -80,8 +80,7 @@ impl Host {
         let mut chunk = [0; 4096];
         while let Ok(read @ 1..) = incoming.read(&mut chunk).await {
             buffer.extend_from_slice(&chunk[..read]);
-            // What it has received is carried out when it continues, whoever still waits for the
-            // answer.
+            // After a freeze, it executes what it has received, even if the client has timed out.
             while let Ok(Some(mut command)) = resp::next_command(&mut buffer) {
                 self.thawed().await;
                 for argument in &mut command {

@@ -1,5 +1,4 @@
-//! A client's process: a runtime of its own, which the simulation runs a step at a time, or does
-//! not.
+//! A client process. It has its own runtime, which the simulation advances step by step, or pauses.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,16 +7,15 @@ use tokio::runtime::{Builder, EnterGuard, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The true time, as a process can read it: its clock goes right, and jumps when it was paused.
+/// The true time inside a process. It does not drift, and it jumps ahead after a pause.
 #[derive(Debug, Clone, Copy)]
 pub struct TrueClock {
-    /// The true time when the process began, and what its runtime's clock said then.
+    /// The true time and the runtime's time at the start of the process.
     began: (Duration, Instant),
 }
 
 impl TrueClock {
-    /// Now. To be asked inside the process.
-    #[must_use]
+    /// Returns the true time. It must be called inside the process.
     pub fn now(self) -> Duration {
         self.began.0 + Instant::now().duration_since(self.began.1)
     }
@@ -26,9 +24,8 @@ impl TrueClock {
 /// A process.
 pub(super) struct Machine {
     runtime: Runtime,
-    /// To here it has run.
+    /// The time up to which it has run.
     now: Duration,
-    /// Not run before this moment.
     paused_until: Duration,
     pub(super) main: Option<JoinHandle<()>>,
 }
@@ -39,9 +36,9 @@ impl Machine {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        // Time only: nothing here may reach the machine that the simulation runs on.
+        // No I/O driver, because nothing may depend on the real machine.
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        // To a whole millisecond of its timers.
+        // Align the clock with a tick of the timer.
         let began = runtime.block_on(async {
             tokio::time::sleep(Duration::from_millis(1)).await;
             Instant::now()
@@ -61,8 +58,7 @@ impl Machine {
         self.paused_until = self.paused_until.max(until);
     }
 
-    /// Whether it runs, and has been running for the last step: a process that has just been woken
-    /// may be late with everything.
+    /// Whether it has also run in the last step. Right after a pause, its timers may be late.
     pub(super) fn is_awake(&self, now: Duration, step: Duration) -> bool {
         self.paused_until + 2 * step < now
     }
@@ -76,26 +72,25 @@ impl Machine {
         self.now = now;
         self.runtime.block_on(async {
             if behind > step {
-                // It wakes, and its clock has gone on.
+                // After a pause, its clock jumps ahead.
                 tokio::time::advance(behind.saturating_sub(step)).await;
             }
             tokio::time::sleep(behind.min(step)).await;
         });
     }
 
-    /// Lets it alone for so long by its own clock, with a network that is silent. How many tasks
-    /// are left then.
+    /// Runs it for `time` without a network. Returns the number of tasks that are still alive.
     pub(super) fn tasks_after(&self, time: Duration) -> usize {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
         self.runtime.metrics().num_alive_tasks()
     }
 
-    /// For questions that are asked inside the process.
+    /// Enters the process's runtime.
     pub(super) fn enter(&self) -> EnterGuard<'_> {
         self.runtime.enter()
     }
 
-    /// Whether its main task has ended; `Err` with what it panicked with.
+    /// Whether its main task has ended, or its panic as an error.
     pub(super) fn has_ended(&mut self) -> Result<bool, String> {
         match &mut self.main {
             Some(main) if main.is_finished() => {

@@ -11,20 +11,20 @@ use tokio::io::{DuplexStream, copy_bidirectional, duplex};
 use tokio::sync::{mpsc, oneshot};
 use turmoil::net::TcpStream;
 
-/// As much as a kernel keeps of a connection, in bytes.
+/// The size of a socket buffer, in bytes.
 const BUFFER: usize = 64 * 1024;
 
-/// A process asks its kernel for a connection.
+/// A process's request for a connection.
 struct Dial {
     host: String,
     port: u16,
     answer: oneshot::Sender<io::Result<DuplexStream>>,
 }
 
-/// A process's way to its kernel.
+/// The process's end of the channel to its kernel.
 struct Dialler(mpsc::UnboundedSender<Dial>);
 
-/// A kernel's end of that way, for its next life.
+/// The kernel's end of that channel, until the kernel starts.
 #[derive(Clone, Default)]
 pub(super) struct Socket(Arc<Mutex<Option<mpsc::UnboundedReceiver<Dial>>>>);
 
@@ -54,7 +54,7 @@ impl Network for Dialler {
     }
 }
 
-/// The software of a client's host: connects, and carries bytes.
+/// A client's host: it opens connections, and copies their bytes.
 pub(super) async fn kernel(socket: Socket) -> turmoil::Result {
     let incoming = socket.slot().take();
     if let Some(mut incoming) = incoming {

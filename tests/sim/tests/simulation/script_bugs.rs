@@ -25,13 +25,13 @@ fn sharing(plan: &Plan) -> bool {
     one_server(plan) && plan.sharing > 0
 }
 
-/// Leaves out the seeds before the one that found a rare bug last, each of which takes a second.
+/// Skips the seeds before the one that last found a rare bug, because each takes a second.
 fn sharing_from<const SEED: u64>(plan: &Plan) -> bool {
     plan.seed >= SEED && sharing(plan)
 }
 
-/// Runs seeds with `from` replaced by `to`, until one has the violation. `reaches_bug` saves the
-/// time for the other plans.
+/// Runs seeds with `from` replaced by `to`, until one has the violation. Only plans that satisfy
+/// `reaches_bug` are run.
 #[track_caller]
 fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static str, violation: &str) {
     let plans = (0..SEEDS).map(|seed| Plan::new(seed, Servers::Both.of(seed)));

@@ -1,4 +1,4 @@
-//! Runs from seeds, and the promise that a seed gives the same one again.
+//! Runs seeds, and checks that they are deterministic.
 
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::plan::Plan;

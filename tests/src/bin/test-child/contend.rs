@@ -1,5 +1,4 @@
-//! A process that wants locks which others want too, as it is told on standard input: see
-//! `Child::obey`.
+//! A process that contends for locks. It reads its commands from standard input.
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
@@ -13,12 +12,12 @@ use tokio::task::JoinSet;
 
 /// Longer than any test.
 const WAIT: Duration = Duration::from_secs(300);
-/// A ttl that no test lives to see.
+/// Longer than any test.
 const LONG: Duration = Duration::from_secs(600);
-/// Re-checks so far apart that only a wake-up can be the reason of being on time.
+/// A backoff so long that only a notification can wake the waiter in time.
 const SELDOM: (Duration, Duration) = (Duration::from_secs(50), Duration::from_secs(55));
 
-/// One hold: its fencing token, and when it was asked for, began and ended.
+/// The fencing token of a hold, and the times of its request, start and end.
 type Hold = (u64, u64, u64, u64);
 
 struct Child {
@@ -52,8 +51,8 @@ pub(crate) async fn run(arguments: &[&str]) {
 impl Child {
     async fn obey(&mut self, order: &[&str]) {
         match order {
-            // As many tasks want the lock over and over, with bodies of so many milliseconds, until
-            // `stop`.
+            // Starts tasks that acquire the lock repeatedly until `stop`. `body` is in
+            // milliseconds.
             ["loop", key, tasks, body] => {
                 for _ in 0..tasks.parse().unwrap() {
                     let (manager, end) = (self.manager.clone(), Arc::clone(&self.end));
@@ -62,16 +61,16 @@ impl Child {
                 }
                 println!("looping");
             }
-            // Says `counted N.` when the loops have had N more holds.
+            // Prints `counted N.` after N more holds.
             ["count", more] => {
                 let goal = *self.count.borrow() + more.parse::<usize>().unwrap();
                 self.count.subscribe().wait_for(|count| *count >= goal).await.unwrap();
                 println!("counted {more}.");
             }
-            // Says every hold: `hold FENCE ASKED BEGAN ENDED`.
+            // Prints `hold FENCE REQUESTED BEGAN ENDED` for each hold.
             ["stop"] => self.stop().await,
-            // Says `got FENCE` and holds the lock forever; renewed every third of the ttl. It looks
-            // again as often as is usual, or `seldom`.
+            // Acquires the lock, prints `got FENCE`, and never releases it. With `seldom`, it
+            // hardly polls.
             ["keep", key, ttl, often] => {
                 let mut request = self.manager.lock(*key).ttl(milliseconds(ttl)).wait(WAIT);
                 if *often == "seldom" {
@@ -86,7 +85,7 @@ impl Child {
                     println!("ended {error}");
                 });
             }
-            // Uses locks in every way, then does nothing.
+            // Exercises the manager, and leaves it idle.
             ["use"] => {
                 use_locks(&self.manager).await;
                 println!("used");
@@ -133,7 +132,7 @@ async fn repeat(
     holds
 }
 
-/// Locks of many names, one lock that many want, and one that is waited for in vain.
+/// Acquires many different locks and a contended one, and times out on a held one.
 async fn use_locks(manager: &LockManager) {
     let mut tasks = JoinSet::new();
     for number in 0..100 {
@@ -151,7 +150,7 @@ async fn use_locks(manager: &LockManager) {
     assert!(vain.unwrap_err().is_conflict());
 }
 
-/// The fencing token of the hold around the caller.
+/// The fencing token of the current lease.
 fn fence_here() -> u64 {
     current().expect("inside a body").fence().get()
 }
@@ -160,7 +159,7 @@ fn milliseconds(text: &str) -> Duration {
     Duration::from_millis(text.parse().unwrap())
 }
 
-/// The lines of standard input, read by a thread that sleeps until there is one.
+/// Reads the lines of standard input on a separate thread.
 fn orders() -> mpsc::UnboundedReceiver<String> {
     let (send, orders) = mpsc::unbounded_channel();
     std::thread::spawn(move || {

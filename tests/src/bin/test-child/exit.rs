@@ -1,5 +1,5 @@
-//! A process that takes the lock `job`, says `held`, waits until its standard input ends, gives the
-//! lock back without waiting for that, and ends immediately: in the way that it was told.
+//! A process that acquires the lock `job`, prints `held`, and waits for the end of its input. It
+//! then drops the lock and exits at once, in the way that its first argument names.
 
 use std::io::Read as _;
 use std::process::Stdio;
@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &[&str]) {
             drop(runtime);
             drop(guard);
         }
-        // The main thread has asked for nothing.
+        // The main thread never sends a request.
         "exit after another thread's drop" => several_threads().block_on(async {
             let locks = LockManager::connect_lazy(url).unwrap();
             let job = async move { drop(hold(&locks).await) };
@@ -106,7 +106,7 @@ async fn call_that_may_wait(url: &str) {
     std::mem::forget(locks);
 }
 
-/// The lock, when it is time to end.
+/// Acquires the lock, and returns it when the input has ended.
 async fn held(url: &str) -> LockGuard {
     hold(&LockManager::connect(url).await.unwrap()).await
 }
@@ -122,7 +122,7 @@ async fn job(locks: &LockManager) -> Result<(), LockError> {
     std::future::pending().await
 }
 
-/// Until the lock is taken, and it is time to end.
+/// Waits until the lock is held and the input has ended.
 async fn has_said_so(locks: &LockManager) {
     while locks.inspect("job").await.unwrap().is_none() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -130,7 +130,7 @@ async fn has_said_so(locks: &LockManager) {
     say_and_wait();
 }
 
-/// Blocks its thread: nobody else is to run meanwhile.
+/// Blocks the thread on purpose, so that no other task runs meanwhile.
 fn say_and_wait() {
     println!("held");
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();

@@ -1,4 +1,4 @@
-//! A process of its own, for tests that need one: see `usage`.
+//! A process that connects, holds a lock, or updates counters under locks.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -12,7 +12,7 @@ use lock_tests::resource::Resource;
 
 /// The longest that a worker waits for a lock.
 const WAIT: Duration = Duration::from_secs(10);
-/// How many different locks the workers share, beside the one that all want.
+/// The number of locks besides the hot one.
 const MANY: u64 = 40;
 
 #[tokio::main]
@@ -44,7 +44,7 @@ fn milliseconds(text: &str) -> Duration {
     Duration::from_millis(text.parse().unwrap())
 }
 
-/// Takes a lock and releases it; says `ok`, or `error: …`.
+/// Acquires and releases a lock. Prints `ok` or `error: …`.
 async fn connect(url: &str) {
     let connect = async {
         let manager = LockManager::connect(url).await?;
@@ -57,7 +57,7 @@ async fn connect(url: &str) {
     }
 }
 
-/// As [`connect`], in a program that does TLS for purposes of its own, too.
+/// Like [`connect`], in a program that also uses rustls itself.
 async fn own_tls(url: &str, own: &str) {
     connect(url).await;
     match own {
@@ -74,7 +74,7 @@ async fn own_tls(url: &str, own: &str) {
     println!("and its own TLS");
 }
 
-/// Holds a lock until standard input ends; says `held FENCE`, and then `done`, or `lost REASON`.
+/// Holds a lock until standard input ends. Prints `held FENCE`, and then `done` or `lost REASON`.
 async fn hold(url: &str, key: &str, ttl: Duration) {
     let manager = LockManager::connect(url).await.unwrap();
     let end = end_of_input();
@@ -93,7 +93,7 @@ async fn hold(url: &str, key: &str, ttl: Duration) {
     }
 }
 
-/// What became of the calls of all tasks.
+/// The number of calls with each outcome.
 #[derive(Default)]
 struct Count {
     done: AtomicU64,
@@ -107,11 +107,11 @@ struct Count {
 struct Work<'a> {
     manager: LockManager,
     resource: &'a str,
-    /// The folder in which each task records what it sees.
+    /// The folder for the tasks' histories.
     records: &'a Path,
 }
 
-/// One of the tasks of `work`: one client.
+/// One task of `work`, which is one client in the history.
 struct Worker {
     manager: LockManager,
     resource: Resource,
@@ -119,8 +119,8 @@ struct Worker {
 }
 
 impl Work<'_> {
-    /// Counts up under locks until standard input ends, then says how often: half of the tasks
-    /// under one lock, half under many.
+    /// Increments counters until standard input ends, and prints the outcomes. Half of the tasks
+    /// share one lock.
     async fn run(self, tasks: u64) {
         let end = end_of_input();
         let count = Arc::new(Count::default());
@@ -163,7 +163,7 @@ impl Work<'_> {
 }
 
 impl Worker {
-    /// Counts up under the lock, at the end perhaps inside of a re-entry, and records what it saw.
+    /// Increments the counter under its lock, and records the operations.
     async fn hold(&mut self, counter: &str, reenters: bool) -> Result<bool, LockError> {
         let manager = self.manager.clone();
         self.recorder.record(counter, What::Acquire);
@@ -181,8 +181,7 @@ impl Worker {
         let result = manager.lock(counter).wait(WAIT).run(body).await.and_then(|inner| inner);
         let seen = match &result {
             Ok(_) => What::Released,
-            // Nothing has been released since the body began, so whatever went wrong, the lease is
-            // lost.
+            // The body has started, so any error means that the lease is lost.
             Err(_) if got_it => What::Lost,
             Err(error) if error.is_conflict() => What::NotAcquired,
             Err(_) => What::AcquireUnknown,
@@ -202,8 +201,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Records that the release begins, at a moment after which the lease was valid. A body that
-    /// finds it lost ends without: then the call fails, and says so.
+    /// Records the start of the release, if the lease is still valid after that time. Otherwise the
+    /// call fails, and the caller records the loss.
     fn releases(&mut self, counter: &str) {
         let time = now();
         if current().as_ref().is_some_and(Lease::is_held) {
@@ -212,13 +211,13 @@ impl Worker {
     }
 }
 
-/// The fencing token of the hold around the caller.
+/// The fencing token of the current lease.
 fn fence_here() -> u64 {
     current().expect("inside a body").fence().get()
 }
 
-/// Reads, takes its time, writes. It has no await point, so that a process paused in the middle
-/// goes on to write when it wakes, before anybody can tell it that its lease is over.
+/// Reads, sleeps and writes without an await point. A process that was paused in between therefore
+/// writes before it can learn that its lease has expired.
 fn count_up(resource: &mut Resource, counter: &str) -> bool {
     let fence = fence_here();
     let Ok(value) = resource.read(counter, fence) else {
@@ -243,7 +242,7 @@ fn add(count: &Count, result: Result<bool, LockError>) {
     which.fetch_add(1, Ordering::SeqCst);
 }
 
-/// True when standard input ended.
+/// Returns a flag that is set when standard input ends.
 fn end_of_input() -> Arc<AtomicBool> {
     let end = Arc::new(AtomicBool::new(false));
     let ended = Arc::clone(&end);

@@ -1,4 +1,4 @@
-//! A process that stores calls or runs them, for tests that kill it: see `usage`.
+//! A process that enqueues jobs or runs them, for tests that kill it.
 
 use std::io::BufRead as _;
 use std::sync::{Arc, Mutex};
@@ -8,15 +8,15 @@ use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::sync::{Notify, oneshot};
 
-/// What the function is lent.
+/// The state of the annotated function.
 struct Desk {
     locks: LockManager,
-    /// Where the bodies write down what they do: another way than that of the locks, which a test
-    /// may block.
+    /// The connection on which bodies record their progress. It is separate, because a test may
+    /// block the connection for the locks.
     record: Mutex<redis::Connection>,
-    /// The name of the list there.
+    /// The name of the list with that record.
     list: String,
-    /// Bodies wait for a line of the standard input in their middle.
+    /// If true, each body pauses halfway until it gets a line of input.
     waits: bool,
     go: Arc<Notify>,
 }
@@ -83,7 +83,7 @@ async fn desk(url: &str, record: &str, namespace: &str, waits: bool) -> Desk {
     }
 }
 
-/// Calls the function for each name; says `stored TICKET`, `ran` or `error: …`.
+/// Calls the function for each name. Prints `stored TICKET`, `ran` or `error: …`.
 async fn store(desk: &Desk, order: u64, names: &[&str]) {
     for name in names {
         match deliver(desk, order, (*name).to_owned()).await {

@@ -1,5 +1,5 @@
-//! Annotated calls under load. The driver also builds this program against the baseline commit, so
-//! it may use only the API that both versions of the library have.
+//! Annotated calls under load. `--baseline` builds this program against another revision too, so it
+//! should use little of the API.
 
 mod protocol;
 

@@ -1,10 +1,10 @@
-//! What the driver asks of `lock-bench-calls`, and what that answers: a line of JSON each.
+//! The messages between the driver and a worker, one line of JSON each.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What one process does. It answers with a [`Measurement`].
+/// The input of one worker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) url: String,
@@ -41,7 +41,7 @@ pub(crate) enum Call {
     Job,
 }
 
-/// The result of a plan.
+/// The output of one worker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Measurement {
     /// Calls that succeeded, up to the end of the last one.

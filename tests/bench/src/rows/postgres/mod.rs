@@ -31,7 +31,6 @@ const VARIANTS: [(&str, Option<Protocol>); 3] = [
 /// whole page.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(300);
 
-/// Measures the rows that are asked for.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("fsync", "on");

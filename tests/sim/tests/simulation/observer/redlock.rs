@@ -16,8 +16,8 @@ fn vote(observer: &mut Observer, server: usize, claim: &[u8], fence: u64, at: Du
     observer.voted(server, LOCK, claim, fence..fence + 1, at);
 }
 
-/// The violations of a run with one hold and three servers, of which two have stored `claim`.
-/// `tell` reports the votes.
+/// The violations of a run with one hold and three servers, two of which store `claim`. `record`
+/// reports the votes.
 async fn wrong(claim: &[u8], tell: impl FnOnce(&mut Observer, u64)) -> Vec<String> {
     let guard = guard().await;
     let mut observer = Observer::new(3, false, false);
@@ -28,8 +28,8 @@ async fn wrong(claim: &[u8], tell: impl FnOnce(&mut Observer, u64)) -> Vec<Strin
     observer.violations
 }
 
-/// Two servers have granted the first attempt, and the process gave it up. Later the third server
-/// grants it, too.
+/// Two servers grant the first attempt, and the process abandons it. Later the third server grants
+/// it too.
 fn an_old_claim_that_is_granted_late(observer: &mut Observer, fence: u64) {
     vote(observer, 0, OLD, fence - 9, ms(1));
     vote(observer, 1, OLD, fence - 8, ms(2));

@@ -1,5 +1,4 @@
-//! The observer learns grants and releases from the requests to one server, and judges what
-//! processes make of them.
+//! The observer derives grants and releases from the requests to one server.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The observer judges locks with several holders, and leases on several locks.
+//! Locks with several holders, and leases on several locks.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The observer allows a lock that is left by a request which arrived after the shutdown of its
-//! manager, and no other one.
+//! A lock may remain only if its request arrived after the shutdown of its manager.
 
 use std::time::Duration;
 
@@ -16,11 +15,11 @@ const CLAIM: &[u8] = b"token m0";
 /// release of the shutdown.
 const BEGAN: Duration = Duration::from_secs(10);
 const ARRIVED: Duration = Duration::from_millis(11_700);
-/// The time at which the observer looks for locks that are left.
+/// The time of the check for leftover locks.
 const END: Duration = Duration::from_secs(12);
 
-/// Lets `tell` report the requests to an observer. Returns how many of the locks that are left it
-/// allows, and how many are violations.
+/// Lets `record` report requests to an observer. Returns the numbers of excused leftover locks and
+/// of violations.
 fn judged(tell: impl FnOnce(&mut Observer)) -> (u64, usize) {
     let mut observer = Observer::new(1, false, false);
     tell(&mut observer);
