@@ -137,7 +137,7 @@ impl Fixture {
 ///
 /// ```text
 /// #[tokio::test]
-/// async fn a_held_lock_is_refused() {
+/// async fn held_lock_is_refused() {
 ///     each_backend(async |fixture| {
 ///         let _guard = fixture.manager().lock("job").acquire().await.unwrap();
 ///         assert!(fixture.another_manager().lock("job").try_acquire().await.unwrap().is_none());

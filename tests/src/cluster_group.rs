@@ -9,9 +9,9 @@ use crate::{Proxy, RedisServer, eventually_blocking};
 /// The number of hash slots.
 pub const SLOTS: u16 = 16384;
 /// The timeout for the nodes to agree.
-pub(crate) const AGREE: Duration = Duration::from_secs(60);
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time after which a manual failover is requested again.
-const HAND_OVER: Duration = Duration::from_secs(6);
+const FAILOVER_RETRY: Duration = Duration::from_secs(6);
 /// How many nodes have slots.
 const MASTERS: usize = 3;
 /// The milliseconds without a reply after which a node counts as failed.
@@ -23,7 +23,7 @@ const NODE_TIMEOUT: u32 = 1500;
 pub struct ClusterGroup {
     nodes: Vec<RedisServer>,
     /// The nodes that are paused or killed, and must not be queried.
-    hung: Vec<bool>,
+    is_down: Vec<bool>,
     proxies: Vec<Proxy>,
 }
 
@@ -64,7 +64,7 @@ impl ClusterGroup {
             node.cli(&["CONFIG", "SET", "cluster-announce-bus-port", &bus]);
         }
         let group = ClusterGroup {
-            hung: vec![false; nodes.len()],
+            is_down: vec![false; nodes.len()],
             nodes,
             proxies,
         };
@@ -110,7 +110,7 @@ impl ClusterGroup {
 
     /// The slot of a key.
     pub fn slot_of(&self, key: &str) -> u16 {
-        self.awake().cli(&["CLUSTER", "KEYSLOT", key]).parse().unwrap()
+        self.running_node().cli(&["CLUSTER", "KEYSLOT", key]).parse().unwrap()
     }
 
     /// The number of the node that is the master of this key's slot.
@@ -120,7 +120,7 @@ impl ClusterGroup {
 
     /// The number of the node that is the master of this slot.
     pub fn master_of(&self, slot: u16) -> usize {
-        let found = self.known_master_of(self.awake(), slot);
+        let found = self.known_master_of(self.running_node(), slot);
         found.unwrap_or_else(|| panic!("slot {slot} has no master"))
     }
 
@@ -135,33 +135,36 @@ impl ClusterGroup {
     /// Pauses the node.
     pub fn pause(&mut self, number: usize) {
         self.nodes[number].pause();
-        self.hung[number] = true;
+        self.is_down[number] = true;
     }
 
     /// Resumes the node.
     pub fn resume(&mut self, number: usize) {
         self.nodes[number].resume();
-        self.hung[number] = false;
+        self.is_down[number] = false;
     }
 
     /// Kills the node.
     pub fn kill(&mut self, number: usize) {
         self.nodes[number].kill();
-        self.hung[number] = true;
+        self.is_down[number] = true;
     }
 
     /// Restarts a killed node, with its old identity and without its keys.
     pub fn restart(&mut self, number: usize) {
         self.nodes[number].restart();
-        self.hung[number] = false;
+        self.is_down[number] = false;
     }
 
     /// Waits until all running nodes agree that `slot` has another master than `old`. Returns that
     /// master.
     pub fn until_another_master_than(&self, old: usize, slot: u16) -> usize {
         let mut new = old;
-        eventually_blocking("a replica is promoted", AGREE, || {
-            let named: Vec<_> = self.all_awake().map(|node| self.known_master_of(node, slot)).collect();
+        eventually_blocking("a replica is promoted", CONVERGENCE_TIMEOUT, || {
+            let named: Vec<_> = self
+                .running_nodes()
+                .map(|node| self.known_master_of(node, slot))
+                .collect();
             match named[0] {
                 Some(number) if number != old && named.iter().all(|name| *name == named[0]) => new = number,
                 _ => return false,
@@ -176,14 +179,14 @@ impl ClusterGroup {
     pub fn hand_off_to(&self, replica: usize) {
         until_in_sync(&self.nodes[replica]);
         let id = self.id(replica);
-        let mut asked: Option<Instant> = None;
-        eventually_blocking("the replica is the master", AGREE, || {
+        let mut requested: Option<Instant> = None;
+        eventually_blocking("the replica is the master", CONVERGENCE_TIMEOUT, || {
             // A replica silently times out after five seconds.
-            if asked.is_none_or(|asked| asked.elapsed() > HAND_OVER) {
+            if requested.is_none_or(|requested| requested.elapsed() > FAILOVER_RETRY) {
                 let _is_master_by_now = self.nodes[replica].try_cli(&["CLUSTER", "FAILOVER"]);
-                asked = Some(Instant::now());
+                requested = Some(Instant::now());
             }
-            self.all_awake().all(|node| {
+            self.running_nodes().all(|node| {
                 let nodes = node.cli(&["CLUSTER", "NODES"]);
                 nodes
                     .lines()
@@ -195,15 +198,15 @@ impl ClusterGroup {
 
     /// Waits until all running nodes report a healthy cluster.
     pub fn until_ok(&self) {
-        eventually_blocking("the cluster is well", AGREE, || {
-            self.all_awake()
+        eventually_blocking("the cluster is healthy", CONVERGENCE_TIMEOUT, || {
+            self.running_nodes()
                 .all(|node| node.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok"))
         });
     }
 
     /// The indices of the current masters.
     pub fn masters(&self) -> Vec<usize> {
-        let numbers = (0..self.nodes.len()).filter(|number| !self.hung[*number]);
+        let numbers = (0..self.nodes.len()).filter(|number| !self.is_down[*number]);
         numbers
             .filter(|number| role(&self.nodes[*number]) == "master")
             .collect()
@@ -238,7 +241,7 @@ impl ClusterGroup {
             }
         }
         let count = format!("cluster_known_nodes:{}", self.nodes.len());
-        eventually_blocking("the nodes know each other", AGREE, || {
+        eventually_blocking("the nodes know each other", CONVERGENCE_TIMEOUT, || {
             self.nodes.iter().all(|node| {
                 let info = node.cli(&["CLUSTER", "INFO"]);
                 info.contains(&count) && !node.cli(&["CLUSTER", "NODES"]).contains("handshake")
@@ -249,13 +252,17 @@ impl ClusterGroup {
             self.nodes[number].cli(&["CLUSTER", "REPLICATE", &master]);
         }
         let replicas = self.nodes.len() - MASTERS;
-        eventually_blocking("all know the replicas, which follow their masters", AGREE, || {
-            let known = |node: &RedisServer| node.cli(&["CLUSTER", "NODES"]).matches("slave ").count();
-            self.nodes.iter().all(|node| known(node) == replicas)
-                && self.nodes[MASTERS..]
-                    .iter()
-                    .all(|node| info(node, "replication", "master_link_status").as_deref() == Some("up"))
-        });
+        eventually_blocking(
+            "all know the replicas, which follow their masters",
+            CONVERGENCE_TIMEOUT,
+            || {
+                let known = |node: &RedisServer| node.cli(&["CLUSTER", "NODES"]).matches("slave ").count();
+                self.nodes.iter().all(|node| known(node) == replicas)
+                    && self.nodes[MASTERS..]
+                        .iter()
+                        .all(|node| info(node, "replication", "master_link_status").as_deref() == Some("up"))
+            },
+        );
         self.until_ok();
     }
 
@@ -273,17 +280,17 @@ impl ClusterGroup {
 
     /// Whether all running nodes know that `owner` has this slot.
     pub(crate) fn all_know(&self, slot: u16, owner: usize) -> bool {
-        self.all_awake()
+        self.running_nodes()
             .all(|node| self.known_master_of(node, slot) == Some(owner))
     }
 
-    fn all_awake(&self) -> impl Iterator<Item = &RedisServer> {
-        let nodes = self.nodes.iter().zip(&self.hung);
-        nodes.filter(|(_, hung)| !**hung).map(|(node, _)| node)
+    fn running_nodes(&self) -> impl Iterator<Item = &RedisServer> {
+        let nodes = self.nodes.iter().zip(&self.is_down);
+        nodes.filter(|(_, is_down)| !**is_down).map(|(node, _)| node)
     }
 
-    fn awake(&self) -> &RedisServer {
-        self.all_awake().next().expect("a node is awake")
+    fn running_node(&self) -> &RedisServer {
+        self.running_nodes().next().expect("a node is running")
     }
 }
 

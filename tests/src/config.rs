@@ -71,7 +71,7 @@ impl Config {
     }
 
     /// The whole file, for a server in this folder.
-    pub(crate) fn text(&self, folder: &Path, port: u16, for_this_life: &Config) -> String {
+    pub(crate) fn text(&self, folder: &Path, port: u16, until_restart: &Config) -> String {
         let (plain, tls) = if self.tls_only { (0, port) } else { (port, 0) };
         let tls = if tls == 0 {
             String::new()
@@ -102,7 +102,7 @@ impl Config {
             socket.display(),
             log.display(),
             self.lines,
-            for_this_life.lines,
+            until_restart.lines,
         )
     }
 }

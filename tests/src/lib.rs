@@ -2,11 +2,9 @@
 //! with a deadline, and fixtures that run one test on every backend. Its functions panic if they
 //! fail or time out.
 //!
-//! Nothing here installs anything or leaves anything behind: servers live in a temporary folder,
-//! listen on the loopback address only, and die with the test process however that ends.
+//! Servers live in temporary folders, listen only on loopback, and die with the test process.
 //!
-//! One function shape cannot stand among the tests, because the workspace forbids it; here it
-//! compiles:
+//! The workspace forbids `unsafe`, so only a doctest can check that this shape compiles:
 //!
 //! ```
 //! #[lock_runtime::distributed_lock(key = "shape")]
@@ -16,8 +14,7 @@
 //! }
 //! ```
 //!
-//! And two that must not: reasons and errors may become more, so that whoever tells them apart has
-//! an answer to others.
+//! `LostReason` and `LockError` are non-exhaustive, so these two must not compile:
 //!
 //! ```compile_fail,E0004
 //! use lock_runtime::LostReason::{self, Expired, MaxHold, Missing, Shutdown, Taken};

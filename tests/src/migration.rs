@@ -1,6 +1,6 @@
 //! Migrates a slot between two cluster nodes, step by step.
 
-use crate::cluster_group::{AGREE, ClusterGroup};
+use crate::cluster_group::{CONVERGENCE_TIMEOUT, ClusterGroup};
 use crate::{RedisServer, eventually_blocking};
 
 /// A slot migration in progress. Until it is finished, the old node replies with ASK for a key that
@@ -79,7 +79,7 @@ impl Migration<'_> {
                 break;
             }
         }
-        eventually_blocking("all nodes know who has the slot", AGREE, || {
+        eventually_blocking("all nodes know who has the slot", CONVERGENCE_TIMEOUT, || {
             self.cluster.all_know(self.slot, self.to)
         });
     }

@@ -26,7 +26,7 @@ impl Owned {
     pub fn spawn(command: Command) -> Owned {
         let (reply, child) = mpsc::channel();
         spawner().send((command, reply)).expect("the spawning thread lives");
-        let child = child.recv().expect("the spawning thread answers");
+        let child = child.recv().expect("the spawning thread replies");
         Owned(child.unwrap_or_else(|error| panic!("cannot start a child process: {error}")))
     }
 

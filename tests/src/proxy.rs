@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 
-use self::aim::{Aim, Swallow, Then};
 use self::link::connection;
+use self::trigger::{Fault, Swallow, Trigger};
 use crate::{RedisServer, eventually_blocking};
 
-mod aim;
 mod link;
+mod trigger;
 
 /// A proxy on 127.0.0.1. It has its own thread, so it keeps working while the test's runtime is
 /// blocked or paused.
@@ -79,7 +79,7 @@ struct Rules {
     swallowing: Swallow,
     /// Requests on the connections up to this number are held back.
     held_back: usize,
-    aim: Option<Aim>,
+    trigger: Option<Trigger>,
 }
 
 impl Proxy {
@@ -187,7 +187,7 @@ impl Proxy {
 
     /// Like [`Proxy::lose_reply_to`], for the `number`th such request, counted from 1.
     pub fn lose_reply_to_the(&self, number: usize, bytes: &str) {
-        self.aim_at(number, bytes, Then::LoseReply);
+        self.set_trigger(number, bytes, Fault::LoseReply);
     }
 
     /// Like [`Proxy::lose_reply_to`], and also freezes the proxy, so that the client's next
@@ -198,12 +198,12 @@ impl Proxy {
 
     /// Like [`Proxy::lose_reply_and_freeze`], for the `number`th such request, counted from 1.
     pub fn freeze_after_the(&self, number: usize, bytes: &str) {
-        self.aim_at(number, bytes, Then::LoseReplyAndFreeze);
+        self.set_trigger(number, bytes, Fault::LoseReplyAndFreeze);
     }
 
     /// Like [`Proxy::freeze_after_the`], but freezes before the server gets that request.
     pub fn freeze_before_the(&self, number: usize, bytes: &str) {
-        self.aim_at(number, bytes, Then::FreezeBefore);
+        self.set_trigger(number, bytes, Fault::FreezeBefore);
     }
 
     /// Whether the proxy is frozen.
@@ -232,7 +232,7 @@ impl Proxy {
         requests
             .reads
             .iter()
-            .filter(|request| aim::contains(request, bytes.as_bytes()))
+            .filter(|request| trigger::contains(request, bytes.as_bytes()))
             .count()
     }
 
@@ -294,8 +294,8 @@ impl Proxy {
         self.shared.accepted.load(Ordering::SeqCst)
     }
 
-    fn aim_at(&self, number: usize, bytes: &str, then: Then) {
-        self.rules().aim = Some(Aim::at(number, bytes, then));
+    fn set_trigger(&self, number: usize, bytes: &str, fault: Fault) {
+        self.rules().trigger = Some(Trigger::at(number, bytes, fault));
     }
 
     fn rules(&self) -> MutexGuard<'_, Rules> {
@@ -337,11 +337,11 @@ impl Shared {
     }
 
     /// Returns the fault that this request triggers, if any.
-    fn takes_aim_at(&self, request: &[u8]) -> Option<Then> {
+    fn triggered_fault(&self, request: &[u8]) -> Option<Fault> {
         let mut rules = self.rules();
-        let then = rules.aim.take_if(|aim| aim.is_hit_by(request))?.then;
-        rules.frozen |= then != Then::LoseReply;
-        Some(then)
+        let fault = rules.trigger.take_if(|trigger| trigger.is_hit_by(request))?.fault;
+        rules.frozen |= fault != Fault::LoseReply;
+        Some(fault)
     }
 }
 

@@ -7,7 +7,7 @@ use crate::server::Config;
 use crate::{RedisServer, eventually_blocking};
 
 /// The timeout for replicas to catch up.
-const AGREE: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A master with replicas that follow it.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Replication {
         // second.
         let count = self.replicas.len().to_string();
         let write = ["PUBLISH", "harness", "in sync"];
-        eventually_blocking("the replicas confirm a write", AGREE, || {
+        eventually_blocking("the replicas confirm a write", CONVERGENCE_TIMEOUT, || {
             let replies = self.master.try_session(&[&write, &["WAIT", &count, "2000"]]);
             replies.is_ok_and(|replies| replies[1] == count)
         });
@@ -58,7 +58,7 @@ impl Replication {
 
 /// Waits until this replica follows its master.
 pub fn until_in_sync(replica: &RedisServer) {
-    eventually_blocking("the replica follows its master", AGREE, || {
+    eventually_blocking("the replica follows its master", CONVERGENCE_TIMEOUT, || {
         info(replica, "replication", "master_link_status").as_deref() == Some("up")
     });
 }

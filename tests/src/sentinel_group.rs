@@ -10,7 +10,7 @@ use crate::{Proxy, RedisServer, eventually_blocking};
 /// The name under which the sentinels know the master.
 pub const SERVICE: &str = "mymaster";
 /// The timeout for the sentinels to agree.
-const AGREE: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A master with replicas and sentinels. A failover takes about 1.5 s.
 #[derive(Debug)]
@@ -81,8 +81,8 @@ impl SentinelGroup {
             servers,
             proxies: Vec::new(),
         };
-        group.hurry();
-        group.until_acquainted();
+        group.shorten_periods();
+        group.until_discovered();
         group
     }
 
@@ -136,7 +136,7 @@ impl SentinelGroup {
     pub fn cut_off(&self, replica: usize) {
         self.servers[replica].cli(&["CONFIG", "SET", "masteruser", "nobody"]);
         self.servers[replica].cli(&["CONFIG", "SET", "masterauth", "nothing"]);
-        eventually_blocking("the replica has lost its master", AGREE, || {
+        eventually_blocking("the replica has lost its master", CONVERGENCE_TIMEOUT, || {
             // Repeated, because the replica may have reconnected before it had the wrong password.
             self.master_server().cli(&["CLIENT", "KILL", "TYPE", "replica"]);
             info(&self.servers[replica], "replication", "master_link_status").as_deref() == Some("down")
@@ -154,7 +154,7 @@ impl SentinelGroup {
     /// its index.
     pub fn until_another_master_than(&self, old: usize) -> usize {
         let mut new = old;
-        eventually_blocking("the sentinels name another master", AGREE, || {
+        eventually_blocking("the sentinels name another master", CONVERGENCE_TIMEOUT, || {
             let named: Vec<_> = self.sentinels.iter().map(|sentinel| self.named_by(sentinel)).collect();
             let agreed = named.iter().all(|name| *name == named[0]);
             match named[0] {
@@ -184,14 +184,14 @@ impl SentinelGroup {
 
     /// Lets the sentinels make a stale master a replica, and waits until it is one.
     pub fn until_demoted(&self, number: usize) {
-        self.hurry();
-        eventually_blocking("the stale master is a replica", AGREE, || {
+        self.shorten_periods();
+        eventually_blocking("the stale master is a replica", CONVERGENCE_TIMEOUT, || {
             role(&self.servers[number]) == "slave"
         });
     }
 
     /// Shortens the sentinels' periods, so that a failover takes two seconds instead of ten.
-    fn hurry(&self) {
+    fn shorten_periods(&self) {
         // A replica whose INFO is older than five PING periods is not promoted. While the master is
         // down, sentinels request INFO once a second.
         self.debug(&["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200", "PING-PERIOD", "500"]);
@@ -205,11 +205,11 @@ impl SentinelGroup {
     }
 
     /// Waits until every sentinel knows all replicas and the other sentinels.
-    fn until_acquainted(&self) {
+    fn until_discovered(&self) {
         let replicas = (self.servers.len() - 1).to_string();
         let others = (self.sentinels.len() - 1).to_string();
         for sentinel in &self.sentinels {
-            eventually_blocking("a sentinel knows all", AGREE, || {
+            eventually_blocking("a sentinel knows all", CONVERGENCE_TIMEOUT, || {
                 let known = sentinel.cli(&["SENTINEL", "MASTER", SERVICE]);
                 let field = |name: &str| known.lines().skip_while(|line| *line != name).nth(1);
                 field("num-slaves") == Some(&replicas)

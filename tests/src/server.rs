@@ -16,9 +16,9 @@ use crate::eventually_blocking;
 use crate::process::{Owned, command, find_program};
 
 /// The timeout for a server to start.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the harness's own requests.
-const ANSWER: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const MISSING: &str =
     "redis-server is not installed: `cargo xtask test` says how to install it; or name another in REDIS_SERVER";
 /// The harness connects as its own user. A test can therefore change the default user, or kill all
@@ -67,7 +67,7 @@ impl RedisServer {
             let log = read_log(folder.path());
             let port_was_taken = log.contains("Address already in use");
             assert!(
-                port_was_taken && start.elapsed() < START,
+                port_was_taken && start.elapsed() < START_TIMEOUT,
                 "redis-server did not start; its log:\n{log}"
             );
         }
@@ -120,18 +120,18 @@ impl RedisServer {
 
     /// Like [`RedisServer::restart`], with directives that last until the next restart.
     pub fn restart_with(&mut self, configure: impl FnOnce(&mut Config)) {
-        let mut for_this_life = Config::default();
-        configure(&mut for_this_life);
+        let mut until_restart = Config::default();
+        configure(&mut until_restart);
         self.kill();
         let start = Instant::now();
         loop {
-            let (process, ready) = launch(self.folder.path(), self.port, &self.config, &for_this_life);
+            let (process, ready) = launch(self.folder.path(), self.port, &self.config, &until_restart);
             if ready {
                 self.process = process;
                 return;
             }
             assert!(
-                start.elapsed() < START,
+                start.elapsed() < START_TIMEOUT,
                 "redis-server did not restart; its log:\n{}",
                 self.log()
             );
@@ -141,16 +141,16 @@ impl RedisServer {
     /// Runs a command as an administrator, and returns the reply as text. Nil is `(nil)`, and an
     /// array has one line for each element.
     pub fn cli(&self, command: &[&str]) -> String {
-        let mut answer = self.try_cli(command);
+        let mut result = self.try_cli(command);
         // A sentinel that changes a server's role closes the connections of its clients, ours too.
         let closed = ["reset by peer", "unexpected end of file", "Broken pipe"];
-        if answer
+        if result
             .as_ref()
             .is_err_and(|error| closed.iter().any(|text| error.contains(text)))
         {
-            answer = self.try_cli(command);
+            result = self.try_cli(command);
         }
-        match answer {
+        match result {
             Ok(reply) => reply,
             Err(error) => panic!("{command:?}: {error}; the server's log:\n{}", self.log()),
         }
@@ -283,12 +283,12 @@ fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
 }
 
 /// Starts the process and waits until it replies. Returns `false` if it exits or times out first.
-fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> (Owned, bool) {
+fn launch(folder: &Path, port: u16, config: &Config, until_restart: &Config) -> (Owned, bool) {
     let program = installed().expect(MISSING);
     // Files from before a restart must not be mistaken for new ones.
     let _ = std::fs::remove_file(socket(folder));
     let _ = std::fs::remove_file(log_file(folder));
-    std::fs::write(folder.join("redis.conf"), config.text(folder, port, for_this_life)).unwrap();
+    std::fs::write(folder.join("redis.conf"), config.text(folder, port, until_restart)).unwrap();
 
     let mut command = command(program);
     command
@@ -304,7 +304,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
     }
     let mut process = Owned::spawn(command);
     let start = Instant::now();
-    while start.elapsed() < START {
+    while start.elapsed() < START_TIMEOUT {
         // PING fails while the server is loading.
         if run(&socket(folder), &[&["PING"]]).is_ok() {
             return (process, true);
@@ -313,7 +313,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
             let errors = std::fs::read_to_string(folder.join("stderr")).unwrap();
             if errors.contains("enable-debug-command") {
                 IS_BEFORE_7.store(true, Ordering::SeqCst);
-                return launch(folder, port, config, for_this_life);
+                return launch(folder, port, config, until_restart);
             }
             eprint!("{errors}");
             return (process, false);
@@ -351,8 +351,8 @@ fn read_log(folder: &Path) -> String {
 
 fn run(socket: &Path, commands: &[&[&str]]) -> redis::RedisResult<Vec<String>> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(ANSWER))?;
-    stream.set_write_timeout(Some(ANSWER))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
     let mut parser = redis::Parser::new();
     let mut reply = |command: &[&str]| {
         let mut request = redis::Cmd::new();

@@ -15,12 +15,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
-/// The deadline is the wall clock's, whatever tokio's clock does, and stalls of the machine extend
-/// it. The last look happens after the deadline, so that a machine that was paused gets one.
-///
-/// ```text
-/// eventually("the lock is free", SECOND, async || manager.inspect("job").await.unwrap().is_none()).await;
-/// ```
+/// The deadline uses the real clock, and stalls of the machine extend it. The condition is checked
+/// once more after the deadline, in case the machine was paused.
 pub async fn eventually(what: &str, deadline: Duration, mut condition: impl AsyncFnMut() -> bool) {
     let stopwatch = Stopwatch::start();
     loop {
@@ -104,7 +100,7 @@ pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output =
     let output = tokio::time::timeout(bound + MAX_STALL, future).await;
     let took = start.elapsed();
     let output =
-        output.unwrap_or_else(|_| panic!("{what}: no answer after {:?}, not within {bound:?}", bound + MAX_STALL));
+        output.unwrap_or_else(|_| panic!("{what}: no reply after {:?}, not within {bound:?}", bound + MAX_STALL));
     assert!(took <= bound, "{what}: took {took:?}, not within {bound:?}");
     output
 }

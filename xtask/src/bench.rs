@@ -12,21 +12,21 @@ use crate::{instructions, kubernetes, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
-/// The subcommand for PostgreSQL, and the prefix of its rows.
+/// The subcommand for PostgreSQL, and the prefix of its scenarios.
 const POSTGRES: &str = "postgres";
-/// The prefix of the rows for SQLite and Kubernetes.
+/// The prefix of the scenarios for SQLite and Kubernetes.
 const STORES: &str = "store";
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
     /// Use this server in place of the installed one; may be repeated
     ///
-    /// The rows `own-keys` and `postgres` run on each server of their kind, all others on the first
+    /// The scenarios `own-keys` and `postgres` run on each server of their kind, all others on the first
     /// Redis or Valkey.
     #[arg(long = "server", value_name = "NAME", value_parser = PossibleValuesParser::new(servers::names()))]
     servers: Vec<String>,
-    /// Measure only the rows whose name begins like this; BENCHMARKS.md lists them
-    #[arg(long, value_name = "ROW")]
+    /// Measure only the scenarios whose name begins like this; BENCHMARKS.md lists them
+    #[arg(long, value_name = "NAME")]
     only: Option<String>,
     /// Use fewer rounds and smaller numbers, to check that it runs
     #[arg(long)]
@@ -34,7 +34,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the rows `calls` and `postgres-calls` with this git revision
+    /// Compare the scenarios `calls` and `postgres-calls` with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
     /// Count instructions with valgrind instead, and compare with the recorded counts
@@ -46,7 +46,7 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
-    /// Whether `--only` can match a row whose name has this prefix.
+    /// Whether `--only` can match a scenario whose name has this prefix.
     fn may_select(&self, prefix: &str) -> bool {
         let only = self.only.as_deref().unwrap_or_default();
         prefix.starts_with(only) || only.starts_with(prefix)
@@ -76,7 +76,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     };
     let folder = shell.target().join("bench");
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    forget(&folder)?;
+    delete_results(&folder)?;
 
     shell.run(cargo(shell, "build").arg("--release"))?;
     let measure = |task: &str, kind: Kind, server: &Option<PathBuf>| {
@@ -85,8 +85,8 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         if let Some(revision) = &flags.baseline {
             command.args(["--baseline", revision]);
         }
-        if let Some(row) = &flags.only {
-            command.args(["--only", row]);
+        if let Some(scenario) = &flags.only {
+            command.args(["--only", scenario]);
         }
         if flags.quick {
             command.arg("--quick");
@@ -109,7 +109,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         measure(POSTGRES, Kind::Postgres, server)?;
     }
     let tables = folder.join("table.md");
-    ensure!(tables.exists(), "no row matches `--only`; BENCHMARKS.md lists them");
+    ensure!(
+        tables.exists(),
+        "no scenario matches `--only`; BENCHMARKS.md lists them"
+    );
     println!("The tables are in {}, and the plots are beside them.", tables.display());
     Ok(())
 }
@@ -150,7 +153,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
 }
 
 /// Deletes the results of an earlier run, but keeps the builds of baselines.
-fn forget(folder: &Path) -> Result<()> {
+fn delete_results(folder: &Path) -> Result<()> {
     let results = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
     for path in results.collect::<std::io::Result<Vec<PathBuf>>>()? {
         if path
@@ -174,7 +177,7 @@ fn built(shell: &Shell) -> PathBuf {
     shell.target().join("bench-build")
 }
 
-/// Runs the rows for etcd, SQLite and Kubernetes. They have programs of their own, which print their
+/// Runs the scenarios for etcd, SQLite and Kubernetes. They have programs of their own, which print their
 /// results.
 fn stores(shell: &Shell, flags: &Flags) -> Result<()> {
     if flags.may_select("store-etcd") {

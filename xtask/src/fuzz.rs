@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use crate::shell::Shell;
 
 /// The programs of `tests/fuzz`.
-pub(crate) const TARGETS: [&str; 5] = ["attribute", "template", "keys", "urls", "answers"];
+pub(crate) const TARGETS: [&str; 5] = ["attribute", "template", "keys", "urls", "replies"];
 
 /// Runs one target or all of them, one after the other, so many minutes each.
 ///

@@ -155,7 +155,7 @@ mod tests {
     use super::{compare, own_instructions};
 
     #[test]
-    fn only_the_program_s_own_code_counts() {
+    fn count_excludes_other_objects_and_callees() {
         let profile = "version: 1\nob=/bin/call\nfl=a.rs\nfn=main\n3 10\n4 5\ncob=/lib/libc.so\ncfn=malloc\ncalls=1 0\n5 \
                        1000\n6 7\nob=/lib/libc.so\nfn=malloc\n0 1000\n";
         assert_eq!(own_instructions(profile, "/bin/call"), 22);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_twentieth_more_is_accepted_and_not_more() {
+    fn count_may_exceed_record_by_five_percent() {
         let recorded = "rustc 1\ncall alone: 1000\n";
         let counted = |count| [("call alone".to_owned(), count)];
         assert!(compare(recorded, &counted(1_050)).is_ok());

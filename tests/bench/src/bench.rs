@@ -1,4 +1,4 @@
-//! What all rows share: the options, the rounds, and running a worker.
+//! What all scenarios share: the options, the rounds, and running a worker.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,8 +7,8 @@ use anyhow::Result;
 
 use crate::clock;
 use crate::flags::Options;
-use crate::job::{Job, Kind, Outcome, Task};
-use crate::report::{Failures, Row, save, statistics};
+use crate::protocol::{Kind, Outcome, Task, Workload};
+use crate::report::{Failures, Scenario, save, statistics};
 use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
@@ -33,9 +33,12 @@ impl Bench {
         }
     }
 
-    /// Whether `--only` selects this row.
-    pub(crate) fn wants(&self, row: &str) -> bool {
-        self.options.only.as_deref().is_none_or(|only| row.starts_with(only))
+    /// Whether `--only` selects this scenario.
+    pub(crate) fn wants(&self, scenario: &str) -> bool {
+        self.options
+            .only
+            .as_deref()
+            .is_none_or(|only| scenario.starts_with(only))
     }
 
     /// Prints a line of progress.
@@ -93,7 +96,7 @@ impl Bench {
     /// Runs each variant once in each round. A variant that fails is left out of later rounds.
     pub(crate) fn rounds(
         &self,
-        row: &mut Row,
+        scenario: &mut Scenario,
         rounds: usize,
         variants: &[&'static str],
         mut run: impl FnMut(&'static str) -> Result<Measured>,
@@ -106,35 +109,35 @@ impl Bench {
                 order.reverse();
             }
             for name in order {
-                if row.variant(name).failed.is_some() {
+                if scenario.variant(name).failed.is_some() {
                     continue;
                 }
                 let outcome = match run(name) {
                     Ok(measured) => {
-                        let variant = row.variant(name);
+                        let variant = scenario.variant(name);
                         variant.round(&measured.figures);
                         variant.sample(&measured.samples);
                         variant.failures.add(&measured.failures);
                         measured.words()
                     }
                     Err(error) => {
-                        row.variant(name).failed = Some(format!("{error:#}"));
+                        scenario.variant(name).failed = Some(format!("{error:#}"));
                         format!("FAILED: {error:#}")
                     }
                 };
                 self.log(&format!(
                     "{:<22} {round:>2}/{rounds:<2}  {name:<32} {outcome}",
-                    row.name
+                    scenario.name
                 ));
             }
         }
     }
 
-    /// Writes the row and prints it.
-    pub(crate) fn finish(&self, mut row: Row) -> Result<()> {
-        row.rtt = self.rtt();
+    /// Writes the scenario and prints it.
+    pub(crate) fn finish(&self, mut scenario: Scenario) -> Result<()> {
+        scenario.rtt = self.rtt();
 
-        save(self.folder(), &row)
+        save(self.folder(), &scenario)
     }
 }
 
@@ -196,13 +199,13 @@ pub(crate) fn once(server: &Server, kind: Kind, task: Task) -> Result<(Outcome, 
 
 /// Starts a worker.
 pub(crate) fn start(servers: &[Server], client: Kind, task: Task) -> Result<Worker> {
-    let job = Job {
+    let workload = Workload {
         client,
         servers: servers.iter().map(Server::url).collect(),
         rtt: servers.first().and_then(|server| server.rtt).unwrap_or_default(),
         task,
     };
-    Worker::start(&std::env::current_exe()?, &["work"], &job)
+    Worker::start(&std::env::current_exe()?, &["work"], &workload)
 }
 
 /// p50, p99, mean and the client's processor time of a call.
@@ -241,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn sequential_steps_become_fewer_as_the_round_trip_time_grows() {
+    fn longer_round_trip_reduces_sequential_steps() {
         let steps = [None, Some(0), Some(40), Some(1000)].map(|rtt| bench(rtt).steps(3000, 2));
         assert_eq!(steps, [3000, 3000, 37, MIN_STEPS]);
     }

@@ -8,14 +8,14 @@ use clap::{Args, Parser};
 /// Measure this library beside hand-written locks and other libraries
 #[derive(Parser)]
 pub(crate) enum Command {
-    /// Measure all rows except `own-keys` and `postgres`, on the server of REDIS_SERVER
+    /// Measure all scenarios except `own-keys` and `postgres`, on the server of REDIS_SERVER
     Run(Options),
-    /// Measure the row that differs between Redis servers, on the server of REDIS_SERVER
+    /// Measure the scenario that differs between Redis servers, on the server of REDIS_SERVER
     OwnKeys(Options),
-    /// Measure the rows for PostgreSQL, on the server of POSTGRES_BIN
+    /// Measure the scenarios for PostgreSQL, on the server of POSTGRES_BIN
     Postgres(Options),
 
-    /// Run as one process of a row
+    /// Run as one process of a scenario
     #[command(hide = true)]
     Work,
 }
@@ -25,8 +25,8 @@ pub(crate) struct Options {
     /// Where the results go
     #[arg(long, default_value = "target/bench")]
     pub(crate) folder: PathBuf,
-    /// Measure only the rows whose name begins like this
-    #[arg(long, value_name = "ROW")]
+    /// Measure only the scenarios whose name begins like this
+    #[arg(long, value_name = "NAME")]
     pub(crate) only: Option<String>,
     /// Use fewer rounds and smaller numbers
     #[arg(long)]
@@ -34,7 +34,7 @@ pub(crate) struct Options {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) rtt: Option<Duration>,
-    /// Compare the rows `calls` with this git revision
+    /// Compare the scenarios `calls` with this git revision
     #[arg(long, value_name = "REV")]
     pub(crate) baseline: Option<String>,
 }

@@ -8,9 +8,9 @@ mod calls;
 mod clients;
 mod clock;
 mod flags;
-mod job;
+mod protocol;
 mod report;
-mod rows;
+mod scenarios;
 mod server;
 mod work;
 mod worker;
@@ -22,9 +22,9 @@ use crate::flags::Command;
 
 fn main() -> anyhow::Result<()> {
     match Command::parse() {
-        Command::Run(options) => rows::run(&Bench::new(options)),
-        Command::OwnKeys(options) => rows::own_keys(&Bench::new(options)),
-        Command::Postgres(options) => rows::postgres::run(&Bench::new(options)),
+        Command::Run(options) => scenarios::run(&Bench::new(options)),
+        Command::OwnKeys(options) => scenarios::own_keys(&Bench::new(options)),
+        Command::Postgres(options) => scenarios::postgres::run(&Bench::new(options)),
         Command::Work => work::main(),
     }
 }

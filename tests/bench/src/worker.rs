@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bench::LIMIT;
-use crate::job::Aborted;
+use crate::protocol::Aborted;
 
 /// Killed when dropped.
 pub(crate) struct Worker {
@@ -25,13 +25,13 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Starts `program` and sends it its input as a line of JSON. It must end within [`LIMIT`].
-    pub(crate) fn start(program: &Path, arguments: &[&str], job: &impl Serialize) -> Result<Worker> {
+    pub(crate) fn start(program: &Path, arguments: &[&str], workload: &impl Serialize) -> Result<Worker> {
         let mut command = command(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Owned::spawn(command);
         let mut input = process.child().stdin.take().context("a pipe")?;
         let output = process.child().stdout.take().context("a pipe")?;
-        writeln!(input, "{}", serde_json::to_string(job)?)?;
+        writeln!(input, "{}", serde_json::to_string(workload)?)?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {

@@ -30,9 +30,9 @@ pub(crate) const HOT: u64 = 3;
 pub(crate) const MANY: u64 = 60;
 
 /// The key of the leader election.
-pub(crate) const LED: u64 = HOT + MANY;
+pub(crate) const LEADER: u64 = HOT + MANY;
 /// The key of the semaphore.
-pub(crate) const EXPORT: u64 = LED + 1;
+pub(crate) const EXPORT: u64 = LEADER + 1;
 /// The semaphore's permits.
 pub(crate) const PERMITS: u32 = 4;
 
@@ -54,7 +54,7 @@ struct Context {
 pub(crate) fn name(key: u64) -> String {
     if key < HOT {
         format!("hot:{key}")
-    } else if key == LED {
+    } else if key == LEADER {
         "led".to_owned()
     } else if key == EXPORT {
         "export".to_owned()
@@ -64,7 +64,7 @@ pub(crate) fn name(key: u64) -> String {
 }
 
 /// Sends a message to the parent.
-fn say(line: &Line) {
+fn report(line: &Line) {
     let json = serde_json::to_string(line).unwrap_or_default();
     // A single write, so that a kill cannot tear the line. It fails if the parent is gone.
     if std::io::stdout()
@@ -123,11 +123,11 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
     }
     while let Some(task) = tasks.join_next().await {
         if let Err(error) = task {
-            say(&Line::Wrong(error.to_string()));
+            report(&Line::Error(error.to_string()));
         }
     }
     context.manager.shutdown(Duration::from_secs(1)).await;
-    say(&Line::Bye);
+    report(&Line::Exit);
     Ok(())
 }
 
@@ -138,11 +138,11 @@ async fn connect(url: &str) -> Option<LockManager> {
         match LockManager::builder().url(url).default_ttl(TTL).connect().await {
             Ok(manager) => return Some(manager),
             Err(LockError::Unavailable { .. }) => {
-                say(&Line::Unavailable);
+                report(&Line::Unavailable);
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
             Err(error) => {
-                say(&Line::Wrong(error.to_string()));
+                report(&Line::Error(error.to_string()));
                 return None;
             }
         }

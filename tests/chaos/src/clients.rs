@@ -75,7 +75,7 @@ impl Clients {
             for line in BufReader::new(output).lines() {
                 let Ok(line) = line else { break };
                 let parsed = serde_json::from_str(&line).ok();
-                record.lock().heard(number, parsed, &line);
+                record.lock().record_line(number, parsed, &line);
             }
             record.lock().gone(number, platform::now());
         });
@@ -121,7 +121,7 @@ impl Clients {
             }
         }
         // Wait for the reader threads to drain the clients' output.
-        while self.record.lock().anybody_left() {
+        while self.record.lock().has_open_output() {
             if start.elapsed() > FINISH {
                 bail!("a client's output does not end");
             }

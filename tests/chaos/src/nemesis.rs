@@ -77,9 +77,9 @@ pub(crate) fn break_servers(
         }
         let Some(fault) = turns.pop() else { break };
         let what = servers
-            .strike(fault, length, &mut random)
-            .with_context(|| format!("while it was the turn of `{}`", fault.name()))?;
-        record.lock().struck(&fault.name(), what);
+            .inject(fault, length, &mut random)
+            .with_context(|| format!("while injecting `{}`", fault.name()))?;
+        record.lock().record_fault(&fault.name(), what);
         span.calm(&mut random);
     }
     Ok(())
@@ -91,11 +91,11 @@ pub(crate) fn break_clients(clients: &mut Clients, span: &Span<'_>, mut random: 
     while let Some(length) = span.fault(&mut random) {
         if random.u8(..3) == 0 {
             clients.kill_one(&mut random)?;
-            record.lock().struck("kill a client", "kill a client".to_owned());
+            record.lock().record_fault("kill a client", "kill a client".to_owned());
         } else {
             clients.pause_one(length, &mut random);
             let what = format!("pause a client ({:.1} s)", length.as_secs_f64());
-            record.lock().struck("pause a client", what);
+            record.lock().record_fault("pause a client", what);
         }
         span.calm(&mut random);
     }

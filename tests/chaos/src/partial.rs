@@ -84,7 +84,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
             }
         };
         let (kept, affected): (Vec<_>, Vec<_>) = guards.into_iter().zip(&healthy).partition(|(_, healthy)| **healthy);
-        let asks_again = |(guard, _): (LockGuard, _)| {
+        let acquires_again = |(guard, _): (LockGuard, _)| {
             let request = replicas[0].lock(guard.lease().key()).wait(TTL);
             async move {
                 // A lease survives a fault that spares new connections.
@@ -94,7 +94,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
                 is_lost
             }
         };
-        let affected = futures_util::future::join_all(affected.into_iter().map(asks_again));
+        let affected = futures_util::future::join_all(affected.into_iter().map(acquires_again));
         let jobs = async {
             let keys = (LEASES..2 * LEASES).filter(|number| healthy[*number]).take(30).map(key);
             let mut outcomes = Vec::new();

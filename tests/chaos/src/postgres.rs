@@ -78,11 +78,11 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
     let (began, mut faults) = (Instant::now(), BTreeMap::<_, u32>::new());
     // A short run on a busy machine continues until it has something to show.
-    let goes_on = |server: &PostgresServer| {
+    let continues = |server: &PostgresServer| {
         began.elapsed() < length
             || (began.elapsed() < length * 10 && !counters(server).is_ok_and(|all| is_conclusive(&all)))
     };
-    while goes_on(server) {
+    while continues(server) {
         sleep(Duration::from_millis(fastrand::u64(200..900)));
         let (client, pause) = (&mut clients[fastrand::usize(..CLIENTS)], ttl * fastrand::u32(1..5));
         ensure!(client.ended().is_none(), "a client has crashed");

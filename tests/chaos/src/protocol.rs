@@ -6,11 +6,11 @@ use serde_derive::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Line {
     /// A body has started.
-    Got {
+    Started {
         id: u64,
         key: u64,
         fence: u64,
-        asked: u64,
+        requested: u64,
         granted: u64,
     },
     /// A body has ended with a valid lease.
@@ -36,7 +36,7 @@ pub(crate) enum Line {
     /// A release has timed out, and continues in the background.
     Unreleased,
     /// An error that no fault explains.
-    Wrong(String),
+    Error(String),
     /// The client is about to exit normally.
-    Bye,
+    Exit,
 }

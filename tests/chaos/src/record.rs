@@ -42,8 +42,8 @@ pub(crate) struct Record {
     /// The description of the latest fault.
     pub(crate) latest: String,
     /// The first unexpected errors.
-    pub(crate) wrong: Vec<String>,
-    pub(crate) wrongs: u64,
+    pub(crate) errors: Vec<String>,
+    pub(crate) error_count: u64,
     pub(crate) crashed: u64,
     pub(crate) clients: u64,
     /// The key and the hold of each running body, by client and id.
@@ -79,19 +79,19 @@ impl Record {
     }
 
     /// Records a client's message. `line` is `None` if `text` did not parse.
-    pub(crate) fn heard(&mut self, client: u32, line: Option<Line>, text: &str) {
+    pub(crate) fn record_line(&mut self, client: u32, line: Option<Line>, text: &str) {
         match line {
-            Some(Line::Got {
+            Some(Line::Started {
                 id,
                 key,
                 fence,
-                asked,
+                requested,
                 granted,
             }) => {
                 self.acquired += 1;
                 let hold = Hold {
                     fence,
-                    requested: asked,
+                    requested,
                     granted,
                     until: granted,
                 };
@@ -112,13 +112,13 @@ impl Record {
             Some(Line::Unknown) => self.unknowns += 1,
             Some(Line::Unavailable) => self.unavailable += 1,
             Some(Line::Unreleased) => self.unreleased += 1,
-            Some(Line::Wrong(what)) => self.wrong(what),
-            Some(Line::Bye) => {
+            Some(Line::Error(what)) => self.record_error(what),
+            Some(Line::Exit) => {
                 self.ended.insert(client);
             }
             // A client that was killed in the middle of a line.
             None if self.killed.contains(&client) => {}
-            None => self.wrong(format!("a client says what nobody understands: {text}")),
+            None => self.record_error(format!("a client sent an invalid line: {text}")),
         }
     }
 
@@ -159,12 +159,12 @@ impl Record {
         self.left.remove(&client);
     }
 
-    pub(crate) fn anybody_left(&self) -> bool {
+    pub(crate) fn has_open_output(&self) -> bool {
         !self.left.is_empty()
     }
 
     /// Records a fault.
-    pub(crate) fn struck(&mut self, fault: &str, what: String) {
+    pub(crate) fn record_fault(&mut self, fault: &str, what: String) {
         *self.faults.entry(fault.to_owned()).or_default() += 1;
         self.latest = what;
     }
@@ -176,10 +176,10 @@ impl Record {
         }
     }
 
-    fn wrong(&mut self, what: String) {
-        self.wrongs += 1;
-        if self.wrong.len() < KEPT {
-            self.wrong.push(what);
+    fn record_error(&mut self, what: String) {
+        self.error_count += 1;
+        if self.errors.len() < KEPT {
+            self.errors.push(what);
         }
     }
 }
@@ -189,21 +189,21 @@ mod tests {
     use super::*;
 
     fn got(id: u64) -> Line {
-        Line::Got {
+        Line::Started {
             id,
             key: 0,
             fence: 1,
-            asked: 0,
+            requested: 0,
             granted: 10,
         }
     }
 
-    fn heard(record: &mut Record, client: u32, line: Line) {
-        record.heard(client, Some(line), "");
+    fn record_line(record: &mut Record, client: u32, line: Line) {
+        record.record_line(client, Some(line), "");
     }
 
     #[test]
-    fn the_time_that_a_client_was_paused_is_no_part_of_its_reaction() {
+    fn reaction_time_excludes_pauses() {
         let mut record = Record::default();
         let lost = Line::Lost {
             id: 1,
@@ -211,8 +211,8 @@ mod tests {
             at: 507,
             cause: "Expired".into(),
         };
-        heard(&mut record, 0, got(1));
-        heard(&mut record, 0, lost);
+        record_line(&mut record, 0, got(1));
+        record_line(&mut record, 0, lost);
         record.paused(0, 50, 500);
         record.paused(1, 500, 600);
         assert_eq!(record.reactions(), [7]);
@@ -220,17 +220,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_client_held_ends_with_it_and_that_is_no_crash() {
+    fn killed_client_ends_its_holds_without_counting_as_crash() {
         let mut record = Record::default();
         for client in [0, 1] {
             record.started(client);
-            heard(&mut record, client, got(1));
+            record_line(&mut record, client, got(1));
         }
         record.killed(0);
         record.gone(0, 77);
         assert_eq!((record.holds[&0][0].until, record.crashed), (77, 0));
-        assert!(record.anybody_left());
+        assert!(record.has_open_output());
         record.gone(1, 78);
-        assert_eq!((record.crashed, record.anybody_left()), (1, false));
+        assert_eq!((record.crashed, record.has_open_output()), (1, false));
     }
 }

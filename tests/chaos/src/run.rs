@@ -36,8 +36,8 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     }
 
     let start = Instant::now();
-    broken_for(plan, &mut *servers, &mut clients, &mut seeds, &record)?;
-    servers.until_well()?;
+    inject_faults(plan, &mut *servers, &mut clients, &mut seeds, &record)?;
+    servers.until_healthy()?;
     clients.finish()?;
     let took = start.elapsed();
     let left_over = left_over(&*servers)?;
@@ -47,9 +47,9 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     let findings = Findings {
         counters: resource.counters().iter().map(|name| resource.look(name)).collect(),
         holds: record.violations(),
-        forgetful: {
-            let forgetful = servers.forgetful().iter().map(|fault| fault.name());
-            forgetful.filter(|name| record.faults.contains_key(name)).collect()
+        lossy_faults: {
+            let lossy_faults = servers.lossy_faults().iter().map(|fault| fault.name());
+            lossy_faults.filter(|name| record.faults.contains_key(name)).collect()
         },
         left_over,
     };
@@ -57,7 +57,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
 }
 
 /// Runs the two nemesis threads, and prints the progress.
-fn broken_for(
+fn inject_faults(
     plan: &Plan,
     servers: &mut dyn Servers,
     clients: &mut Clients,
@@ -67,34 +67,34 @@ fn broken_for(
     let length = plan.length.get();
     let mut faults = servers.faults().to_vec();
     faults.retain(|fault| plan.faults.is_empty() || plan.faults.contains(fault));
-    ensure!(!faults.is_empty(), "none of these faults happens to this topology");
+    ensure!(!faults.is_empty(), "this topology has none of these faults");
     let (for_servers, for_clients) = (seeds.fork(), seeds.fork());
     let stop = AtomicBool::new(false);
     let span = Span::new(length, &stop);
     let pause = (length / 10).clamp(Duration::from_secs(1), Duration::from_secs(5));
     thread::scope(|scope| {
-        let hands = [
+        let threads = [
             scope.spawn(|| {
-                let _one_hand = StopsBoth(&stop);
+                let _stop_both = StopsBoth(&stop);
                 nemesis::break_servers(servers, &faults, &span, for_servers, record)
             }),
             scope.spawn(|| {
-                let _one_hand = StopsBoth(&stop);
+                let _stop_both = StopsBoth(&stop);
                 nemesis::break_clients(clients, &span, for_clients, record)
             }),
         ];
-        let mut said = Duration::ZERO;
-        while !hands.iter().all(|hand| hand.is_finished()) {
+        let mut printed = Duration::ZERO;
+        while !threads.iter().all(|thread_handle| thread_handle.is_finished()) {
             thread::sleep(Duration::from_millis(50));
-            if span.passed() >= said + pause {
-                said = span.passed();
-                println!("{}", table::progress(said, &record.lock()));
+            if span.passed() >= printed + pause {
+                printed = span.passed();
+                println!("{}", table::progress(printed, &record.lock()));
             }
         }
-        for hand in hands {
-            let joined = hand.join();
+        for thread_handle in threads {
+            let joined = thread_handle.join();
             joined
-                .map_err(|_| anyhow!("the harness has given up, see above"))?
+                .map_err(|_| anyhow!("the nemesis has panicked, see above"))?
                 .context("the nemesis failed")?;
         }
         Ok(())
@@ -115,10 +115,10 @@ fn left_over(servers: &dyn Servers) -> Result<Vec<String>> {
     let rest = Instant::now();
     loop {
         let locks = servers::locks(servers)?;
-        let for_ever = locks.iter().any(|(_, left)| left.is_none_or(|left| left > TTL));
-        if locks.is_empty() || for_ever || rest.elapsed() > TTL + SLACK {
-            let told = |(key, left): (String, Option<Duration>)| format!("{key}, for {left:?} more");
-            return Ok(locks.into_iter().map(told).collect());
+        let never_expires = locks.iter().any(|(_, left)| left.is_none_or(|left| left > TTL));
+        if locks.is_empty() || never_expires || rest.elapsed() > TTL + SLACK {
+            let signalled = |(key, left): (String, Option<Duration>)| format!("{key}, for {left:?} more");
+            return Ok(locks.into_iter().map(signalled).collect());
         }
         thread::sleep(Duration::from_millis(50));
     }

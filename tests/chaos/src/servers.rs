@@ -20,7 +20,7 @@ pub(crate) use sentinel::Sentinel;
 pub(crate) use single::Single;
 
 /// The timeout for servers to recover from a fault.
-const WELL: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where the locks are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -109,13 +109,13 @@ pub(crate) trait Servers: Send {
     }
 
     /// The faults that can lose held locks. Without them, no two holds may overlap.
-    fn forgetful(&self) -> &'static [Fault];
+    fn lossy_faults(&self) -> &'static [Fault];
 
     /// Injects `fault` for about `length`. Returns its description when it is over.
-    fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String>;
+    fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String>;
 
     /// Waits until all servers have recovered.
-    fn until_well(&mut self) -> Result<()> {
+    fn until_healthy(&mut self) -> Result<()> {
         Ok(())
     }
 
@@ -127,12 +127,12 @@ pub(crate) trait Servers: Send {
 pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duration>)>> {
     let mut locks = Vec::new();
     for server in servers.all() {
-        let ask = |command: &[&str]| server.try_cli(command).map_err(anyhow::Error::msg);
-        for key in ask(&["KEYS", "*"])?.lines() {
+        let query = |command: &[&str]| server.try_cli(command).map_err(anyhow::Error::msg);
+        for key in query(&["KEYS", "*"])?.lines() {
             if key.is_empty() || key.contains("distributed-lock:") {
                 continue;
             }
-            let left: i64 = ask(&["PTTL", key])?.parse().context("PTTL is a number")?;
+            let left: i64 = query(&["PTTL", key])?.parse().context("PTTL is a number")?;
             match left {
                 // It has expired meanwhile.
                 -2 => {}
@@ -144,7 +144,7 @@ pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duratio
 }
 
 /// Injects a fault into one server or its link for `length`.
-fn strike_one(
+fn inject_one(
     server: &mut RedisServer,
     link: Option<&Proxy>,
     fault: Fault,
@@ -163,9 +163,9 @@ fn begin(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault, random: &
         Fault::Kill => server.kill(),
         Fault::Restart => server.restart(),
         Fault::Pause => server.pause(),
-        Fault::Flush => tell(server, &["FLUSHALL"])?,
+        Fault::Flush => run_command(server, &["FLUSHALL"])?,
         // Even an empty server exceeds this limit.
-        Fault::Fill => tell(server, &["CONFIG", "SET", "maxmemory", "1"])?,
+        Fault::Fill => run_command(server, &["CONFIG", "SET", "maxmemory", "1"])?,
         _ if link.is_some_and(|link| links::begin(link, fault, random)) => {}
         other => bail!("`{}` is not a fault of one server", other.name()),
     }
@@ -176,7 +176,7 @@ fn end(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault) -> Result<(
     match (fault, link) {
         (Fault::Kill, _) => server.restart(),
         (Fault::Pause, _) => server.resume(),
-        (Fault::Fill, _) => tell(server, &["CONFIG", "SET", "maxmemory", "0"])?,
+        (Fault::Fill, _) => run_command(server, &["CONFIG", "SET", "maxmemory", "0"])?,
         (_, Some(link)) => links::end(link, fault),
         (_, None) => {}
     }
@@ -184,7 +184,7 @@ fn end(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault) -> Result<(
 }
 
 /// Runs a command that must succeed.
-fn tell(server: &RedisServer, command: &[&str]) -> Result<()> {
+fn run_command(server: &RedisServer, command: &[&str]) -> Result<()> {
     let reply = server.try_cli(command).map_err(anyhow::Error::msg);
     reply.map(drop).with_context(|| command.join(" "))
 }
@@ -205,8 +205,8 @@ fn follows(server: &RedisServer) -> bool {
 fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     let start = Instant::now();
     while !condition() {
-        if start.elapsed() > WELL {
-            bail!("not within {WELL:?}: {what}");
+        if start.elapsed() > RECOVERY_TIMEOUT {
+            bail!("not within {RECOVERY_TIMEOUT:?}: {what}");
         }
         thread::sleep(Duration::from_millis(20));
     }

@@ -1,9 +1,9 @@
 //! `cargo xtask chaos soak` runs many jobs in workers that are killed, and checks the result.
 //! `cargo xtask chaos scale` measures queue operations with a million jobs.
 
+mod check;
 pub(crate) mod flags;
 mod functions;
-mod judge;
 mod log;
 pub(crate) mod run;
 pub(crate) mod scale;

@@ -15,7 +15,7 @@ pub(crate) struct Findings {
     pub(crate) counters: Vec<Counter>,
     pub(crate) holds: Violations,
     /// The injected faults that can make servers lose locks. Without any, no two holds may overlap.
-    pub(crate) forgetful: Vec<String>,
+    pub(crate) lossy_faults: Vec<String>,
     /// The locks that remained one ttl after the last client had exited.
     pub(crate) left_over: Vec<String>,
 }
@@ -58,7 +58,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
         &(total(|counter| counter.stopped) - stale_writes),
     );
     row("stale writes that fences stopped", &stale_writes);
-    let may_overlap = !findings.forgetful.is_empty();
+    let may_overlap = !findings.lossy_faults.is_empty();
     row(
         if may_overlap {
             "overlaps"
@@ -77,7 +77,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
         ("lost updates", lost),
         ("keys left over", findings.left_over.len() as u64),
         ("clients that crashed", record.crashed),
-        ("errors of another kind", record.wrongs),
+        ("errors of another kind", record.error_count),
     ];
     for (name, count) in must_be_zero {
         row(&format!("{name} (must be 0)"), &count);
@@ -85,7 +85,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
     for hold in holds.decreased.iter().chain(&holds.repeated) {
         println!("  wrong fencing token: {hold:?}");
     }
-    for detail in record.wrong.iter().chain(&findings.left_over) {
+    for detail in record.errors.iter().chain(&findings.left_over) {
         println!("  {detail}");
     }
     must_be_zero.iter().all(|(_, count)| *count == 0)

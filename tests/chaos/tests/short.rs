@@ -51,7 +51,7 @@ impl Table {
     }
 
     /// Asserts that there was no violation, in spite of enough load and these faults.
-    fn shows_that_nothing_was_lost_in_spite_of(&self, faults: &[&str]) {
+    fn assert_safe_despite(&self, faults: &[&str]) {
         for name in [
             "fences given twice (must be 0)",
             "fences that went back (must be 0)",
@@ -73,33 +73,33 @@ impl Table {
 }
 
 #[test]
-fn nothing_is_lost_with_one_server() {
-    table_of("single", 2093).shows_that_nothing_was_lost_in_spite_of(&["flush", "kill"]);
+fn single_server_loses_no_update() {
+    table_of("single", 2093).assert_safe_despite(&["flush", "kill"]);
 }
 
 #[test]
-fn nothing_is_lost_behind_sentinels() {
-    table_of("sentinel", 75).shows_that_nothing_was_lost_in_spite_of(&["fail-over"]);
+fn sentinel_loses_no_update() {
+    table_of("sentinel", 75).assert_safe_despite(&["fail-over"]);
 }
 
 #[test]
-fn nothing_is_lost_in_a_cluster() {
-    table_of("cluster", 125).shows_that_nothing_was_lost_in_spite_of(&["fail-over"]);
+fn cluster_loses_no_update() {
+    table_of("cluster", 125).assert_safe_despite(&["fail-over"]);
 }
 
 #[test]
-fn nothing_is_lost_with_redlock_servers() {
-    table_of("redlock", 1872).shows_that_nothing_was_lost_in_spite_of(&["restart", "kill"]);
+fn redlock_loses_no_update() {
+    table_of("redlock", 1872).assert_safe_despite(&["restart", "kill"]);
 }
 
 #[test]
-fn nothing_is_lost_with_a_distant_server() {
-    run("--rtt 20ms --seed 2093 --seconds 9 --clients 3").shows_that_nothing_was_lost_in_spite_of(&["flush", "kill"]);
+fn distant_server_loses_no_update() {
+    run("--rtt 20ms --seed 2093 --seconds 9 --clients 3").assert_safe_despite(&["flush", "kill"]);
 }
 
 /// The other topologies have tests of their own for the same faults.
 #[test]
-fn rows_that_an_operator_blocks_cost_no_other_lease() {
+fn blocked_rows_do_not_affect_other_leases() {
     let table = run("partial --topology postgres --seconds 1");
     assert_eq!(table.number("leases lost on the broken part"), 30);
     assert_eq!(table.number("leases lost on healthy parts (must be 0)"), 0);
@@ -107,12 +107,12 @@ fn rows_that_an_operator_blocks_cost_no_other_lease() {
 
 /// The program fails if a tied transaction loses an update, and also if no untied one does.
 #[test]
-fn only_transactions_without_a_tie_do_harm_on_postgres() {
+fn only_untied_transactions_lose_updates_on_postgres() {
     run("postgres --seconds 12 --pgbouncer");
 }
 
 #[test]
-fn every_call_runs_at_least_once_in_its_order_and_under_its_lock_though_workers_are_killed() {
+fn jobs_run_in_order_despite_killed_workers() {
     let table = run("soak --calls 4000 --keys 200");
     assert!(
         table.number("runs that a kill cut off") >= 4,

@@ -17,5 +17,5 @@ pub(crate) async fn within_5_s<F: Future>(future: F) -> F::Output {
     let promised = Duration::from_secs(5);
     tokio::time::timeout(promised, future)
         .await
-        .expect("an answer within 5 s")
+        .expect("a reply within 5 s")
 }

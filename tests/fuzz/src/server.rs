@@ -16,24 +16,24 @@ pub(crate) struct Server(Arc<Mutex<Script>>);
 struct Script {
     /// What is left of the input: each command takes some.
     data: Vec<u8>,
-    said: Vec<Vec<u8>>,
+    sent: Vec<Vec<u8>>,
 }
 
 impl Server {
     pub(crate) fn new(data: &[u8]) -> Self {
         Self(Arc::new(Mutex::new(Script {
             data: data.to_vec(),
-            said: Vec::new(),
+            sent: Vec::new(),
         })))
     }
 
     /// Whether any string in a reply so far satisfies `is`.
-    pub(crate) fn has_said(&self, is: impl Fn(&[u8]) -> bool) -> bool {
-        self.script().said.iter().any(|reply| texts(reply).any(&is))
+    pub(crate) fn has_sent(&self, is: impl Fn(&[u8]) -> bool) -> bool {
+        self.script().sent.iter().any(|reply| texts(reply).any(&is))
     }
 
     /// `None`: the connection breaks.
-    fn answer(&self, command: &[Vec<u8>]) -> Option<Vec<u8>> {
+    fn reply_to(&self, command: &[Vec<u8>]) -> Option<Vec<u8>> {
         let mut script = self.script();
         let mut data = Unstructured::new(&script.data);
         let reply = match data.arbitrary::<u8>().unwrap_or_default() % 16 {
@@ -44,7 +44,7 @@ impl Server {
         };
         let used = script.data.len() - data.len();
         script.data.drain(..used);
-        script.said.extend(reply.clone());
+        script.sent.extend(reply.clone());
         reply
     }
 
@@ -81,7 +81,7 @@ async fn serve(server: Server, mut stream: DuplexStream) -> io::Result<()> {
     loop {
         while let Some((command, length)) = command(&received) {
             received.drain(..length);
-            let Some(reply) = server.answer(&command) else {
+            let Some(reply) = server.reply_to(&command) else {
                 return Ok(());
             };
             stream.write_all(&reply).await?;

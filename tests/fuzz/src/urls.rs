@@ -1,7 +1,7 @@
 //! Fuzzes URLs. Connecting must end in time, without a panic, and without revealing the password.
 #![no_main]
 
-mod heard;
+mod logs;
 mod paused;
 
 use std::sync::Arc;
@@ -35,11 +35,11 @@ fuzz_target!(|data: &[u8]| {
         return;
     }
     let Some(url) = with_password(text) else { return };
-    let (answer, heard) = heard::during(|| paused::run(connect(builder(&url, flags))));
-    if let Err(error) = answer {
-        must_be_silent(&chain(&error));
+    let (result, logs) = logs::during(|| paused::run(connect(builder(&url, flags))));
+    if let Err(error) = result {
+        assert_no_password(&chain(&error));
     }
-    must_be_silent(&heard);
+    assert_no_password(&logs);
 });
 
 /// As one URL or as a list of servers, each with a line of its own.
@@ -60,9 +60,9 @@ fn is_list(flags: u8) -> bool {
 
 async fn connect(builder: LockManagerBuilder) -> Result<(), LockError> {
     let shown = format!("{builder:?}");
-    must_be_silent(&shown);
+    assert_no_password(&shown);
     let manager = paused::within_5_s(builder.connect()).await?;
-    must_be_silent(&format!("{manager:?}"));
+    assert_no_password(&format!("{manager:?}"));
     Ok(())
 }
 
@@ -103,8 +103,11 @@ fn chain(error: &LockError) -> String {
     text
 }
 
-fn must_be_silent(text: &str) {
-    assert!(!text.to_lowercase().contains(SECRET), "it says the password: {text}");
+fn assert_no_password(text: &str) {
+    assert!(
+        !text.to_lowercase().contains(SECRET),
+        "the password is revealed: {text}"
+    );
 }
 
 /// A network without any server.

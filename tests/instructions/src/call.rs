@@ -49,7 +49,7 @@ async fn passed_on(locks: LockManager, count: u64) -> Result<(), LockError> {
     };
     let tasks: Vec<JoinHandle<Result<(), LockError>>> = (0..TASKS).map(|_| tokio::spawn(task(locks.clone()))).collect();
     for task in tasks {
-        task.await.unwrap_or(Ok(()))?;
+        task.await.expect("no task panics")?;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ pub struct Summary {
     /// The sum of their counts.
     pub tally: Tally,
     /// The runs that had a violation.
-    pub wrong: Vec<Outcome>,
+    pub failed: Vec<Outcome>,
     /// How long all of it took.
     pub took: Duration,
     simulated: Duration,
@@ -75,10 +75,10 @@ impl Batch {
                             stop.store(true, Ordering::Relaxed);
                         }
                         let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                        let (summary, said) = &mut *shared;
+                        let (summary, reported) = &mut *shared;
                         summary.add(outcome);
-                        if said.elapsed() > PROGRESS {
-                            *said = Instant::now();
+                        if reported.elapsed() > PROGRESS {
+                            *reported = Instant::now();
                             progress(summary.progress(&self.seeds, began.elapsed()));
                         }
                     }
@@ -97,7 +97,7 @@ impl Summary {
         self.simulated += outcome.simulated;
         self.tally.add(&outcome.tally);
         if !outcome.violations.is_empty() {
-            self.wrong.push(outcome);
+            self.failed.push(outcome);
         }
     }
 
@@ -108,7 +108,7 @@ impl Summary {
             seeds.end - seeds.start,
             took,
             self.tally.acquired,
-            self.wrong.len()
+            self.failed.len()
         )
     }
 }
@@ -119,15 +119,15 @@ impl fmt::Display for Summary {
         writeln!(f, "  {:<40} {:>12}", "seeds", self.seeds)?;
         write!(f, "{}", self.tally)?;
         writeln!(f, "  {:<40} {:>12}", "leases lost, all reasons", lost)?;
-        writeln!(f, "  {:<40} {:>12}", "violations", self.wrong.len())?;
+        writeln!(f, "  {:<40} {:>12}", "violations", self.failed.len())?;
         let millis = self.took.as_secs_f64() * 1_000.0;
         let each = millis / self.seeds.max(1) as f64;
         writeln!(f, "  {:<40} {:>12.0?}", "simulated time", self.simulated)?;
         write!(f, "  {:<40} {:>9.1} ms", "time for a seed", each)?;
-        for outcome in &self.wrong {
+        for outcome in &self.failed {
             write!(
                 f,
-                "\nseed {} with {} servers is wrong; `lock-sim --seed {} --servers {} --trace` prints it",
+                "\nseed {} with {} servers has failed; `lock-sim --seed {} --servers {} --trace` prints it",
                 outcome.seed, outcome.servers, outcome.seed, outcome.servers
             )?;
             for violation in &outcome.violations {

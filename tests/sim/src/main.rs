@@ -63,5 +63,5 @@ fn one(seed: u64, servers: usize, trace: bool) -> bool {
 fn many(batch: &Batch) -> bool {
     let summary = batch.run(|progress| println!("{progress}"));
     println!("{summary}");
-    summary.wrong.is_empty()
+    summary.failed.is_empty()
 }

@@ -93,7 +93,7 @@ pub enum Kind {
     Pause(usize),
     /// The client's process is killed. Another one starts at the end of the fault.
     Kill(usize),
-    /// The server's clock jumps by so many microseconds.
+    /// The server's clock jumps by this many microseconds.
     Jump(usize, i64),
 }
 
@@ -149,7 +149,7 @@ impl Plan {
             plan.faults.push(fault);
         }
         if servers > 2 && rng.u32(..5) == 0 {
-            plan.a_bare_majority_forgets(&mut rng, minority);
+            plan.bare_majority_loses_data(&mut rng, minority);
         }
         plan.faults.sort_by_key(|fault| fault.at);
         plan.version = *pick(&mut rng, &VERSIONS);
@@ -190,7 +190,7 @@ impl Plan {
     /// Adds this scenario three times: a machine reaches a bare majority, and some of those servers
     /// lose their data. Without the delayed restart, they could form a second majority with the
     /// others.
-    fn a_bare_majority_forgets(&mut self, rng: &mut Rng, minority: usize) {
+    fn bare_majority_loses_data(&mut self, rng: &mut Rng, minority: usize) {
         let longest = u64::try_from(self.longest().as_millis()).unwrap_or(1_000);
         for _ in 0..3 {
             let machine = rng.usize(..self.machines);

@@ -55,9 +55,9 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
             return outcome;
         }
     };
-    HEARD.set(Some(Vec::new()));
+    PANICS.set(Some(Vec::new()));
     let ran = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
-    let panics = HEARD.take().unwrap_or_default();
+    let panics = PANICS.take().unwrap_or_default();
     let now = world.now();
     let mut observer = world.observer();
     if let Ok(Err(error)) = ran {
@@ -76,7 +76,7 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
 
 thread_local! {
     /// The panics during this thread's run, or `None` outside a run.
-    static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
 /// Records panics, because a task swallows its panic if nobody awaits it.
@@ -85,7 +85,7 @@ fn listen_for_panics() {
     ONCE.call_once(|| {
         let before = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            let noted = HEARD.with_borrow_mut(|heard| heard.as_mut().map(|heard| heard.push(info.to_string())));
+            let noted = PANICS.with_borrow_mut(|panics| panics.as_mut().map(|panics| panics.push(info.to_string())));
             if noted.is_none() {
                 before(info);
             }

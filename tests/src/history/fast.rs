@@ -21,7 +21,7 @@ struct Hold {
 ///
 /// # Errors
 /// The first operation that does not fit, and why. Also a release without a hold: an unknown
-/// acquire must have been done, which only [`search`](super::search) can judge.
+/// acquire must have been done, which only [`search`](super::search) can check.
 pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
     let mut holds = holds(history)?;
     holds.sort_by_key(|hold| hold.fence);
@@ -66,7 +66,7 @@ pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
 /// reply to its acquire until its lease was last seen valid.
 ///
 /// # Errors
-/// Two holds that overlap, or what [`in_the_order_of_fences`] cannot judge either.
+/// Two holds that overlap, or what [`in_the_order_of_fences`] cannot check either.
 pub fn cores_do_not_overlap(history: &History) -> Result<(), String> {
     let holds = holds(history)?;
     let core = |hold: &Hold| (hold.acquire.end, hold.end.map_or(NEVER, |end| end.start));

@@ -94,7 +94,7 @@ struct Client {
     /// the reply proves nothing, because the process may have been paused before it recorded it.
     valid: u64,
     /// Since when it may hold the lock without knowing it.
-    doubtful: Option<u64>,
+    unknown_since: Option<u64>,
 }
 
 impl Client {
@@ -105,7 +105,7 @@ impl Client {
             open: None,
             depth: 0,
             valid: 0,
-            doubtful: None,
+            unknown_since: None,
         }
     }
 
@@ -116,32 +116,32 @@ impl Client {
                 if self.depth == 0 {
                     self.valid = time;
                 }
-                self.ask(Action::Acquire(None), time);
+                self.begin(Action::Acquire(None), time);
             }
             What::Release => {
                 self.valid = time;
-                self.ask(Action::Release, time);
+                self.begin(Action::Release, time);
             }
             What::Acquired(fence) => {
-                let mut acquire = self.answered(Action::Acquire(None), event);
+                let mut acquire = self.complete(Action::Acquire(None), event);
                 acquire.action = Action::Acquire(Some(fence));
                 self.settle(time);
                 self.operations.push(Operation { end: time, ..acquire });
                 self.depth += 1;
             }
             What::Released => {
-                let release = self.answered(Action::Release, event);
+                let release = self.complete(Action::Release, event);
                 self.operations.push(Operation { end: time, ..release });
                 self.depth = self.depth.saturating_sub(1);
             }
-            What::NotAcquired => drop(self.answered(Action::Acquire(None), event)),
-            What::NotReleased => drop(self.answered(Action::Release, event)),
+            What::NotAcquired => drop(self.complete(Action::Acquire(None), event)),
+            What::NotReleased => drop(self.complete(Action::Release, event)),
             What::AcquireUnknown => {
-                let acquire = self.answered(Action::Acquire(None), event);
+                let acquire = self.complete(Action::Acquire(None), event);
                 self.unknown(acquire);
             }
             What::ReleaseUnknown => {
-                let release = self.answered(Action::Release, event);
+                let release = self.complete(Action::Release, event);
                 self.unknown(release);
                 self.depth = self.depth.saturating_sub(1);
             }
@@ -174,7 +174,7 @@ impl Client {
             .map_or(self.valid, |last| last.start.max(self.valid))
     }
 
-    fn ask(&mut self, action: Action, time: u64) {
+    fn begin(&mut self, action: Action, time: u64) {
         assert!(
             self.open.is_none(),
             "a client does one thing after the other: {:?}",
@@ -183,10 +183,10 @@ impl Client {
         self.open = Some(self.operation(action, time, NEVER));
     }
 
-    fn answered(&mut self, action: Action, event: &Event) -> Operation {
+    fn complete(&mut self, action: Action, event: &Event) -> Operation {
         match self.open.take() {
             Some(open) if open.action == action => open,
-            open => panic!("{event}: the answer to {open:?}"),
+            open => panic!("{event}: the outcome of {open:?}"),
         }
     }
 
@@ -195,13 +195,13 @@ impl Client {
             is_optional: true,
             ..operation
         });
-        self.doubtful.get_or_insert(operation.start);
+        self.unknown_since.get_or_insert(operation.start);
     }
 
     /// A hold that unknown operations may have left behind is lost by `end`.
     fn settle(&mut self, end: u64) {
         if self.depth == 0
-            && let Some(start) = self.doubtful.take()
+            && let Some(start) = self.unknown_since.take()
         {
             let lose = self.operation(Action::Lose, start, end);
             self.operations.push(Operation {
@@ -217,7 +217,7 @@ impl Client {
             self.unknown(open);
         }
         if self.depth > 0 {
-            self.doubtful = Some(self.held_until());
+            self.unknown_since = Some(self.held_until());
             self.depth = 0;
         }
         self.settle(NEVER);

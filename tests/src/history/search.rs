@@ -24,7 +24,7 @@ pub enum Judgement {
 
 /// A state of the search: the operations that have happened, and the lock's state.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-struct Place {
+struct Node {
     /// All operations before this one have happened, or are optional.
     first: usize,
     /// Of those after it, these have happened.
@@ -46,13 +46,13 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
         history.outermost()
     };
     let operations = &history.operations;
-    let start = Place::default();
+    let start = Node::default();
     let mut seen = HashSet::from([start.clone()]);
     let mut stack = vec![start];
     let mut furthest = (0, String::new());
     let mut steps = 0;
-    while let Some(place) = stack.pop() {
-        let open = open(operations, &place);
+    while let Some(node) = stack.pop() {
+        let open = open(operations, &node);
         if open.iter().all(|index| operations[*index].is_optional) {
             return Judgement::Allowed;
         }
@@ -63,16 +63,16 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
                 return Judgement::Undecided;
             }
             let operation = operations[index];
-            match model.step(place.state, operation.client, operation.action) {
+            match model.step(node.state, operation.client, operation.action) {
                 Ok(state) => {
-                    let next = place.with(index, state, operations);
+                    let next = node.with(index, state, operations);
                     if seen.insert(next.clone()) {
                         stack.push(next);
                     }
                 }
                 Err(because) => {
-                    if place.count >= furthest.0 && !operation.is_optional {
-                        furthest = (place.count, format!("{operation:?}: {because}"));
+                    if node.count >= furthest.0 && !operation.is_optional {
+                        furthest = (node.count, format!("{operation:?}: {because}"));
                     }
                 }
             }
@@ -86,10 +86,10 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
 
 /// The operations that may come next, sorted by their end. None of them starts after a pending
 /// operation must have ended.
-fn open(operations: &[Operation], place: &Place) -> Vec<usize> {
+fn open(operations: &[Operation], node: &Node) -> Vec<usize> {
     let mut must_be_over = u64::MAX;
-    let mut open = place.waiting.clone();
-    for index in (place.first..operations.len()).filter(|index| !place.further.contains(index)) {
+    let mut open = node.waiting.clone();
+    for index in (node.first..operations.len()).filter(|index| !node.further.contains(index)) {
         let operation = operations[index];
         if operation.start > must_be_over {
             break;
@@ -99,13 +99,13 @@ fn open(operations: &[Operation], place: &Place) -> Vec<usize> {
         }
         open.push(index);
     }
-    open.retain(|index| operations[*index].start <= must_be_over && operations[*index].end >= place.reached);
+    open.retain(|index| operations[*index].start <= must_be_over && operations[*index].end >= node.reached);
     open.sort_by_key(|index| (operations[*index].is_optional, operations[*index].end));
     open
 }
 
-impl Place {
-    fn with(&self, index: usize, state: State, operations: &[Operation]) -> Place {
+impl Node {
+    fn with(&self, index: usize, state: State, operations: &[Operation]) -> Node {
         let mut next = self.clone();
         next.state = state;
         next.count += 1;

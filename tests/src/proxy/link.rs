@@ -10,7 +10,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::aim::Then;
+use super::trigger::Fault;
 
 /// What the two directions of a connection share.
 struct Link {
@@ -67,9 +67,11 @@ async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, 
             if link.is_cut.load(Ordering::SeqCst) {
                 continue;
             }
-            match shared.takes_aim_at(&request) {
-                Some(Then::LoseReply | Then::LoseReplyAndFreeze) => link.lose_next_reply.store(true, Ordering::SeqCst),
-                Some(Then::FreezeBefore) => shared.until_let_through(link.number).await,
+            match shared.triggered_fault(&request) {
+                Some(Fault::LoseReply | Fault::LoseReplyAndFreeze) => {
+                    link.lose_next_reply.store(true, Ordering::SeqCst)
+                }
+                Some(Fault::FreezeBefore) => shared.until_let_through(link.number).await,
                 None => {}
             }
             write(&mut to, &request).await;

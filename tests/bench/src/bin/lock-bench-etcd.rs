@@ -1,4 +1,4 @@
-//! The row `store-etcd`: a call and a takeover on a cluster of three whose leader is 20 ms away,
+//! The scenario `store-etcd`: a call and a takeover on a cluster of three whose leader is 20 ms away,
 //! beside etcd's own Lock service.
 
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The rows `store-sqlite` and `store-kubernetes`. BENCHMARKS.md says what they are.
+//! The scenarios `store-sqlite` and `store-kubernetes`. BENCHMARKS.md says what they are.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
     let flags = Flags::parse();
     ensure!(
         flags.sqlite || flags.kubernetes,
-        "no such row; there are `store-kubernetes` and, without --rtt, `store-sqlite`"
+        "no such scenario; there are `store-kubernetes` and, without --rtt, `store-sqlite`"
     );
     if flags.sqlite {
         let rounds = if flags.quick { 3 } else { 41 };

@@ -7,7 +7,7 @@ use anyhow::Result;
 use lock_runtime::{LockError, LockManager, LockRequest, distributed_lock};
 
 use super::{Client, TTL, name};
-use crate::job::Kind;
+use crate::protocol::Kind;
 
 /// Annotated functions on the installed manager.
 #[derive(Clone)]

@@ -54,8 +54,8 @@ impl Raw {
             .arg("NX")
             .arg("PX")
             .arg(TTL.as_millis() as u64);
-        let answer: Option<String> = command.query_async(&mut self.connection.clone()).await?;
-        Ok(answer.is_some())
+        let reply: Option<String> = command.query_async(&mut self.connection.clone()).await?;
+        Ok(reply.is_some())
     }
 
     async fn delete(&self, key: &str, token: &str) -> redis::RedisResult<bool> {
@@ -93,8 +93,8 @@ impl RawMajority {
         Ok(RawMajority(servers))
     }
 
-    fn enough(&self, answers: &[redis::RedisResult<bool>]) -> bool {
-        let granted = answers.iter().filter(|answer| matches!(answer, Ok(true))).count();
+    fn enough(&self, replies: &[redis::RedisResult<bool>]) -> bool {
+        let granted = replies.iter().filter(|reply| matches!(reply, Ok(true))).count();
         granted > self.0.len() / 2
     }
 }

@@ -1,18 +1,18 @@
-//! Plots, as SVG: the distributions of a row's samples.
+//! Plots, as SVG: the distributions of a scenario's samples.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use plotters::prelude::*;
 
-use crate::report::Row;
+use crate::report::Scenario;
 
 const SIZE: (u32, u32) = (960, 540);
 
 /// Plots the cumulative distribution of each variant's samples, on a logarithmic axis. Writes
 /// nothing if there are no samples.
-pub(crate) fn distributions(path: &Path, row: &Row) -> Result<()> {
-    let samples = row.variants.iter().flat_map(|variant| &variant.samples);
+pub(crate) fn distributions(path: &Path, scenario: &Scenario) -> Result<()> {
+    let samples = scenario.variants.iter().flat_map(|variant| &variant.samples);
     let positive = samples.copied().filter(|value| *value > 0.0);
     let (low, high) = positive.fold((f64::INFINITY, 0.0_f64), |(low, high), value| {
         (low.min(value), high.max(value))
@@ -20,12 +20,17 @@ pub(crate) fn distributions(path: &Path, row: &Row) -> Result<()> {
     if high <= 0.0 {
         return Ok(());
     }
-    let title = format!("{}: {}", row.name, row.samples);
-    draw(path, row, &title, low..(high * 1.05).max(low * 1.1))
+    let title = format!("{}: {}", scenario.name, scenario.samples);
+    draw(path, scenario, &title, low..(high * 1.05).max(low * 1.1))
         .map_err(|error| anyhow!("cannot draw {}: {error}", path.display()))
 }
 
-fn draw(path: &Path, row: &Row, title: &str, range: std::ops::Range<f64>) -> Result<(), Box<dyn std::error::Error>> {
+fn draw(
+    path: &Path,
+    scenario: &Scenario,
+    title: &str,
+    range: std::ops::Range<f64>,
+) -> Result<(), Box<dyn std::error::Error>> {
     let low = range.start;
     let area = SVGBackend::new(path, SIZE).into_drawing_area();
     area.fill(&WHITE)?;
@@ -37,11 +42,11 @@ fn draw(path: &Path, row: &Row, title: &str, range: std::ops::Range<f64>) -> Res
         .build_cartesian_2d(range.log_scale(), 0.0..100.0)?;
     chart
         .configure_mesh()
-        .x_desc(row.samples)
+        .x_desc(scenario.samples)
         .y_desc("% not above")
         .y_max_light_lines(1)
         .draw()?;
-    let drawn = row.variants.iter().filter(|variant| !variant.samples.is_empty());
+    let drawn = scenario.variants.iter().filter(|variant| !variant.samples.is_empty());
     for (index, variant) in drawn.enumerate() {
         let color = Palette99::pick(index).to_rgba();
         chart
@@ -72,19 +77,19 @@ fn steps(samples: &[f64], low: f64) -> Vec<(f64, f64)> {
 mod tests {
 
     use super::distributions;
-    use crate::report::Row;
+    use crate::report::Scenario;
 
     #[test]
-    fn every_variant_has_its_line() {
+    fn plot_has_one_line_per_variant() {
         let folder = std::env::temp_dir().join(format!("bench-report-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("drawing.svg");
-        let mut row = Row::new("row", "what").samples("µs");
-        distributions(&path, &row).unwrap();
+        let mut scenario = Scenario::new("scenario", "what").samples("µs");
+        distributions(&path, &scenario).unwrap();
         assert!(!path.exists());
-        row.variant("raw").sample(&[1.0, 2.0, 4.0]);
-        row.variant("ours").sample(&[2.0, 3.0, 400.0]);
-        distributions(&path, &row).unwrap();
+        scenario.variant("raw").sample(&[1.0, 2.0, 4.0]);
+        scenario.variant("ours").sample(&[2.0, 3.0, 400.0]);
+        distributions(&path, &scenario).unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.starts_with("<svg") && text.contains("raw") && text.contains("ours"));
         std::fs::remove_dir_all(&folder).unwrap();

@@ -2,7 +2,7 @@
 
 mod draw;
 mod failures;
-mod row;
+mod scenario;
 pub(crate) mod statistics;
 mod table;
 
@@ -14,11 +14,11 @@ use std::process::Command;
 use anyhow::Result;
 
 pub(crate) use failures::Failures;
-pub(crate) use row::{Row, Variant};
+pub(crate) use scenario::{Scenario, Variant};
 
-/// Prints the row's table and appends it to `table.md`. Also writes `<name>.json`, and `<name>.svg`
+/// Prints the scenario's table and appends it to `table.md`. Also writes `<name>.json`, and `<name>.svg`
 /// if there are samples.
-pub(crate) fn save(folder: &Path, row: &Row) -> Result<()> {
+pub(crate) fn save(folder: &Path, scenario: &Scenario) -> Result<()> {
     fs::create_dir_all(folder)?;
     let mut tables = File::options()
         .create(true)
@@ -27,14 +27,14 @@ pub(crate) fn save(folder: &Path, row: &Row) -> Result<()> {
     if tables.metadata()?.len() == 0 {
         writeln!(tables, "{}", machine())?;
     }
-    let table = table::table(row);
+    let table = table::table(scenario);
     println!("\n{table}");
     writeln!(tables, "{table}")?;
     fs::write(
-        folder.join(format!("{}.json", row.name)),
-        serde_json::to_string_pretty(row)?,
+        folder.join(format!("{}.json", scenario.name)),
+        serde_json::to_string_pretty(scenario)?,
     )?;
-    draw::distributions(&folder.join(format!("{}.svg", row.name)), row)
+    draw::distributions(&folder.join(format!("{}.svg", scenario.name)), scenario)
 }
 
 /// Describes the processor, the compiler and the Redis server.

@@ -50,14 +50,14 @@ mod tests {
     use super::{mean, median, percentile, ratio, thinned};
 
     #[test]
-    fn the_median_is_in_the_middle() {
+    fn median_handles_odd_and_even_counts() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), Some(2.5));
     }
 
     #[test]
-    fn a_percentile_is_one_of_the_values() {
+    fn percentile_uses_nearest_rank() {
         let values: Vec<_> = (1..=200).map(f64::from).collect();
         assert_eq!(percentile(&values, 0.5), Some(100.0));
         assert_eq!(percentile(&values, 0.99), Some(198.0));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_that_of_neighbours() {
+    fn ratio_compares_values_of_same_round() {
         // The machine was twice as slow in the second round.
         assert_eq!(ratio(&[11.0, 22.0, 11.0], &[10.0, 20.0, 10.0]), Some(1.1));
         // A round that only one of them has is ignored.

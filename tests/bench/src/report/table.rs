@@ -1,32 +1,35 @@
-//! Formats a row as a Markdown table.
+//! Formats a scenario as a Markdown table.
 
-use crate::report::{Row, Variant, statistics};
+use crate::report::{Scenario, Variant, statistics};
 
 /// Each variant gets a line with its medians, and with its ratio to the base.
-pub(crate) fn table(row: &Row) -> String {
-    let ratio = row.base.as_ref().zip(row.figures.first());
+pub(crate) fn table(scenario: &Scenario) -> String {
+    let ratio = scenario.base.as_ref().zip(scenario.figures.first());
     let mut head = vec!["variant".to_owned()];
-    head.extend(row.figures.iter().map(|(name, unit)| match *unit {
+    head.extend(scenario.figures.iter().map(|(name, unit)| match *unit {
         "" => (*name).to_owned(),
         unit => format!("{name} ({unit})"),
     }));
     head.extend(ratio.map(|(base, (figure, _))| format!("× {base} ({figure})")));
     let cells = |variant: &Variant| {
-        let medians = row
+        let medians = scenario
             .figures
             .iter()
             .map(|(name, _)| statistics::median(&variant.values(name)));
-        let ratio = ratio.map(|(base, (figure, _))| row.ratio(variant, base, figure));
+        let ratio = ratio.map(|(base, (figure, _))| scenario.ratio(variant, base, figure));
         [variant.name.clone()]
             .into_iter()
             .chain(medians.chain(ratio).map(number))
             .collect()
     };
     let rule = vec!["--:".to_owned(); head.len()];
-    let lines: Vec<_> = [head, rule].into_iter().chain(row.variants.iter().map(cells)).collect();
+    let lines: Vec<_> = [head, rule]
+        .into_iter()
+        .chain(scenario.variants.iter().map(cells))
+        .collect();
 
-    let rtt = row.rtt.map(|rtt| format!(" (rtt {rtt:?})")).unwrap_or_default();
-    let mut text = format!("### {}: {}{rtt}\n\n", row.name, row.description);
+    let rtt = scenario.rtt.map(|rtt| format!(" (rtt {rtt:?})")).unwrap_or_default();
+    let mut text = format!("### {}: {}{rtt}\n\n", scenario.name, scenario.description);
     for line in &lines {
         for (column, cell) in line.iter().enumerate() {
             let width = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
@@ -34,13 +37,13 @@ pub(crate) fn table(row: &Row) -> String {
         }
         text += "|\n";
     }
-    for variant in &row.variants {
+    for variant in &scenario.variants {
         let failures = (!variant.failures.is_empty()).then(|| variant.failures.to_string());
         for error in failures.iter().chain(&variant.failed) {
             text += &format!("\n{}: {error}\n", variant.name);
         }
     }
-    for note in &row.notes {
+    for note in &scenario.notes {
         text += &format!("\n{note}\n");
     }
     text
@@ -59,15 +62,15 @@ fn number(value: Option<f64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::table;
-    use crate::report::{Failures, Row};
+    use crate::report::{Failures, Scenario};
 
     #[test]
     fn table_shows_medians_ratios_and_errors() {
-        let mut row = Row::new("alone", "one task").base("raw").figures(&[("p50", "µs")]);
-        row.variant("raw").round(&[("p50", 16.1)]);
-        row.variant("ours").round(&[("p50", 161.0)]);
-        row.variant("ours").failures = Failures::new(2, Some("timed out".to_owned()));
-        row.variant("peer").failed = Some("did not start".to_owned());
+        let mut scenario = Scenario::new("alone", "one task").base("raw").figures(&[("p50", "µs")]);
+        scenario.variant("raw").round(&[("p50", 16.1)]);
+        scenario.variant("ours").round(&[("p50", 161.0)]);
+        scenario.variant("ours").failures = Failures::new(2, Some("timed out".to_owned()));
+        scenario.variant("peer").failed = Some("did not start".to_owned());
         let expected = "### alone: one task\n\n\
             | variant | p50 (µs) | × raw (p50) |\n\
             |     --: |      --: |         --: |\n\
@@ -76,6 +79,6 @@ mod tests {
             |    peer |        – |           – |\n\
             \nours: 2 of its calls failed, for example: timed out\n\
             \npeer: did not start\n";
-        assert_eq!(table(&row), expected);
+        assert_eq!(table(&scenario), expected);
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::{on_tasks, ready};
 use crate::clients::Client;
 use crate::clock::{micros, now};
-use crate::job::Outcome;
+use crate::protocol::Outcome;
 use crate::report::Failures;
 
 /// The measured key. The warm-up uses another one.
@@ -30,7 +30,7 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
             let mut calls = Vec::with_capacity(each as usize);
             let mut failures = Failures::default();
             for _ in 0..each {
-                let asked = now();
+                let requested = now();
                 let (mut entered, mut left) = (0, 0);
                 let result = client
                     .enter(KEY, async {
@@ -44,7 +44,7 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
                     })
                     .await;
                 if failures.record(result).is_some() {
-                    calls.push((asked, entered, left));
+                    calls.push((requested, entered, left));
                 }
             }
             Ok((calls, failures))
@@ -56,7 +56,7 @@ pub(super) async fn one_key<C: Client>(client: C, tasks: u32, each: u32, body: D
     let mut outcome = started.over(
         calls
             .iter()
-            .map(|(asked, entered, _)| micros(*asked, *entered))
+            .map(|(requested, entered, _)| micros(*requested, *entered))
             .collect(),
     );
     outcome.bodies = calls.into_iter().map(|(_, entered, left)| (entered, left)).collect();

@@ -10,14 +10,14 @@ use anyhow::{Context, Result};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{ChildStdin, ChildStdout, Command};
 
-use super::{ready, say};
+use super::{ready, send};
 use crate::clients::Client;
 use crate::clock::{micros, now};
-use crate::job::{Aborted, Job, Outcome, Task};
+use crate::protocol::{Aborted, Outcome, Task, Workload};
 
 const KEY: u32 = 2000;
 
-pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u32) -> Result<Outcome> {
+pub(super) async fn holder(client: &impl Client, workload: &Workload, warm: u32, times: u32) -> Result<Outcome> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("work")
         .stdin(Stdio::piped())
@@ -27,21 +27,21 @@ pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u3
         .context("the process that waits")?;
     let mut input = child.stdin.take().context("a pipe")?;
     let mut output = BufReader::new(child.stdout.take().context("a pipe")?).lines();
-    let order = Job {
+    let order = Workload {
         task: Task::Wait,
-        ..job.clone()
+        ..workload.clone()
     };
     input.write_all(serde_json::to_string(&order)?.as_bytes()).await?;
     input.write_all(b"\n").await?;
     Aborted::check(output.next_line().await?.context("the other process is ready")?)?;
 
     for _ in 0..warm {
-        once(client, job, &mut input, &mut output).await?;
+        once(client, workload, &mut input, &mut output).await?;
     }
     let started = ready().await?;
     let mut samples = Vec::with_capacity(times as usize);
     for _ in 0..times {
-        samples.push(once(client, job, &mut input, &mut output).await?);
+        samples.push(once(client, workload, &mut input, &mut output).await?);
     }
     let outcome = started.over(samples);
     // The waiter exits when its input is closed.
@@ -52,25 +52,25 @@ pub(super) async fn holder(client: &impl Client, job: &Job, warm: u32, times: u3
 
 async fn once(
     client: &impl Client,
-    job: &Job,
+    workload: &Workload,
     input: &mut ChildStdin,
     output: &mut Lines<BufReader<ChildStdout>>,
 ) -> Result<f64> {
-    let (mut left, mut told) = (0, Ok(()));
+    let (mut left, mut written) = (0, Ok(()));
     client
         .enter(KEY, async {
-            told = input.write_all(b"held\n").await;
-            tokio::time::sleep(job.time_to_enqueue() + Duration::from_micros(fastrand::u64(3000..9000))).await;
+            written = input.write_all(b"held\n").await;
+            tokio::time::sleep(workload.time_to_enqueue() + Duration::from_micros(fastrand::u64(3000..9000))).await;
             left = now();
         })
         .await?;
-    told?;
+    written?;
     let entered: u64 = Aborted::check(output.next_line().await?.context("the other process")?)?.parse()?;
     Ok(micros(left, entered))
 }
 
 pub(super) async fn waiter(client: &impl Client) -> Result<Outcome> {
-    say(&"ready")?;
+    send(&"ready")?;
     let mut orders = BufReader::new(tokio_stdin()?).lines();
     while orders.next_line().await?.is_some() {
         let mut entered = 0;
@@ -79,7 +79,7 @@ pub(super) async fn waiter(client: &impl Client) -> Result<Outcome> {
                 entered = now();
             })
             .await?;
-        say(&entered)?;
+        send(&entered)?;
     }
     Ok(Outcome::default())
 }

@@ -17,58 +17,58 @@ use serde::Serialize;
 
 use crate::clients::{self, ByHand, Client, DistributedLock, Ours, Raw, RawMajority, Together};
 use crate::clock;
-use crate::job::{Aborted, Job, Kind, Outcome, Task};
+use crate::protocol::{Aborted, Kind, Outcome, Task, Workload};
 
 pub(crate) use sequential::repeat_until;
 
-/// Runs the worker. An error of the workload is sent to the driver, which reports it in the row.
+/// Runs the worker. An error of the workload is sent to the driver, which reports it in the scenario.
 pub(crate) fn main() -> Result<()> {
-    let job: Job = serde_json::from_str(&line()?).context("a job")?;
+    let workload: Workload = serde_json::from_str(&line()?).context("a workload")?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     // Run as a task, as calls in a service do. With `block_on`, each reply would have to wake
     // another thread.
-    let outcome = runtime.block_on(runtime.spawn(dispatch(job)));
+    let outcome = runtime.block_on(runtime.spawn(dispatch(workload)));
     // Do not wait, because some clients leave tasks behind that wait for a server.
     runtime.shutdown_background();
     match outcome? {
-        Ok(outcome) => say(&outcome),
-        Err(error) => say(&Aborted {
+        Ok(outcome) => send(&outcome),
+        Err(error) => send(&Aborted {
             error: format!("{error:#}"),
         }),
     }
 }
 
-async fn dispatch(job: Job) -> Result<Outcome> {
-    let servers = job.servers.as_slice();
+async fn dispatch(workload: Workload) -> Result<Outcome> {
+    let servers = workload.servers.as_slice();
     let first = servers.first().context("a server")?.clone();
-    match &job.task {
-        Task::Renewal { .. } => return renewal::hold(&job).await,
-        Task::RenewEach { leases, times } => return renewal::each(&first, job.rtt, *leases, *times).await,
+    match &workload.task {
+        Task::Renewal { .. } => return renewal::hold(&workload).await,
+        Task::RenewEach { leases, times } => return renewal::each(&first, workload.rtt, *leases, *times).await,
         _ => {}
     }
-    match job.client {
-        Kind::Raw if servers.len() > 1 => run(RawMajority::open(servers, job.rtt).await?, &job).await,
-        Kind::Raw => run(Raw::open(&first, job.rtt).await?, &job).await,
-        Kind::Ours => run(Ours::open(servers, true).await?, &job).await,
-        Kind::OursWithoutHandOff => run(Ours::open(servers, false).await?, &job).await,
-        Kind::OursByHand => run(ByHand::open(servers).await?, &job).await,
+    match workload.client {
+        Kind::Raw if servers.len() > 1 => run(RawMajority::open(servers, workload.rtt).await?, &workload).await,
+        Kind::Raw => run(Raw::open(&first, workload.rtt).await?, &workload).await,
+        Kind::Ours => run(Ours::open(servers, true).await?, &workload).await,
+        Kind::OursWithoutHandOff => run(Ours::open(servers, false).await?, &workload).await,
+        Kind::OursByHand => run(ByHand::open(servers).await?, &workload).await,
         kind @ (Kind::OursWithPermits | Kind::OursSharedKeys | Kind::OursSharedKey) => {
-            run(Together::open(servers, kind).await?, &job).await
+            run(Together::open(servers, kind).await?, &workload).await
         }
-        Kind::Rslock => run(clients::Rslock::open(servers, None), &job).await,
+        Kind::Rslock => run(clients::Rslock::open(servers, None), &workload).await,
         Kind::RslockTuned => {
             let pause = Duration::from_millis(10);
-            run(clients::Rslock::open(servers, Some(pause)), &job).await
+            run(clients::Rslock::open(servers, Some(pause)), &workload).await
         }
-        Kind::DistributedLock => run(DistributedLock::open(servers).await?, &job).await,
+        Kind::DistributedLock => run(DistributedLock::open(servers).await?, &workload).await,
     }
 }
 
-async fn run<C: Client>(client: C, job: &Job) -> Result<Outcome> {
-    match &job.task {
-        Task::Sequential { warm, cycles } => sequential::one_after_the_other(&client, *warm, *cycles).await,
-        Task::OwnKeys { tasks, time } => sequential::side_by_side(client, *tasks, *time).await,
+async fn run<C: Client>(client: C, workload: &Workload) -> Result<Outcome> {
+    match &workload.task {
+        Task::Sequential { warm, cycles } => sequential::sequential(&client, *warm, *cycles).await,
+        Task::OwnKeys { tasks, time } => sequential::concurrent(client, *tasks, *time).await,
         Task::OneKey {
             tasks,
             each,
@@ -77,7 +77,7 @@ async fn run<C: Client>(client: C, job: &Job) -> Result<Outcome> {
             let body = Duration::from_micros(*body_microseconds);
             contended::one_key(client, *tasks, *each, body).await
         }
-        Task::HandOff { warm, times } => handoff::holder(&client, job, *warm, *times).await,
+        Task::HandOff { warm, times } => handoff::holder(&client, workload, *warm, *times).await,
         Task::Wait => handoff::waiter(&client).await,
         other => bail!("{other:?} needs no client of one library"),
     }
@@ -87,7 +87,7 @@ async fn run<C: Client>(client: C, job: &Job) -> Result<Outcome> {
 async fn ready() -> Result<Started> {
     // Nothing else runs on this task, and the connections have threads of their own.
     let begin: u64 = {
-        say(&"ready")?;
+        send(&"ready")?;
         line()?.trim().parse().context("a moment to begin at")?
     };
     let left = Duration::from_nanos(begin.saturating_sub(clock::now()));
@@ -122,12 +122,12 @@ fn line() -> Result<String> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line)?;
     if read == 0 {
-        bail!("nobody is there who would say what to do");
+        bail!("the driver has closed the input");
     }
     Ok(line)
 }
 
-fn say(what: &impl Serialize) -> Result<()> {
+fn send(what: &impl Serialize) -> Result<()> {
     let mut output = std::io::stdout().lock();
     serde_json::to_writer(&mut output, what)?;
     output.write_all(b"\n")?;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::warnings::{Warnings, counted};
 use super::{on_tasks, ready};
 use crate::clients::{manager, name, raw_connection};
-use crate::job::{Job, Outcome, Task};
+use crate::protocol::{Outcome, Task, Workload};
 
 /// Tasks that acquire, and tasks that renew.
 const ACQUIRE: u32 = 256;
@@ -19,12 +19,12 @@ const RENEW: u32 = 1024;
 const EXTEND: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end return 0";
 
-pub(super) async fn hold(job: &Job) -> Result<Outcome> {
-    let Task::Renewal { leases, ttl, seconds } = job.task else {
-        bail!("no job for holding leases");
+pub(super) async fn hold(workload: &Workload) -> Result<Outcome> {
+    let Task::Renewal { leases, ttl, seconds } = workload.task else {
+        bail!("no workload for holding leases");
     };
     tracing::subscriber::set_global_default(Warnings)?;
-    let manager = manager(&job.servers, true).await?;
+    let manager = manager(&workload.servers, true).await?;
     let next = Arc::new(AtomicU32::new(0));
     let held: Vec<Vec<LockGuard>> = on_tasks(ACQUIRE, |_| {
         let (manager, next) = (manager.clone(), next.clone());

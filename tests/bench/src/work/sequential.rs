@@ -7,13 +7,13 @@ use anyhow::Result;
 use super::{on_tasks, ready};
 use crate::clients::Client;
 use crate::clock::{micros, now};
-use crate::job::Outcome;
+use crate::protocol::Outcome;
 use crate::report::Failures;
 
 /// One call after the other on 100 rotating keys.
 const KEYS: u32 = 100;
 
-pub(super) async fn one_after_the_other(client: &impl Client, warm: u32, cycles: u32) -> Result<Outcome> {
+pub(super) async fn sequential(client: &impl Client, warm: u32, cycles: u32) -> Result<Outcome> {
     let mut failures = Failures::default();
     for cycle in 0..warm {
         failures.record(client.cycle(cycle % KEYS).await);
@@ -32,7 +32,7 @@ pub(super) async fn one_after_the_other(client: &impl Client, warm: u32, cycles:
     })
 }
 
-pub(super) async fn side_by_side<C: Client>(client: C, tasks: u32, time: Duration) -> Result<Outcome> {
+pub(super) async fn concurrent<C: Client>(client: C, tasks: u32, time: Duration) -> Result<Outcome> {
     let warm = on_tasks(tasks, |task| {
         let client = client.clone();
         async move { Ok(client.cycle(task).await) }

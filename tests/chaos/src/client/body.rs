@@ -11,57 +11,57 @@ use lock_tests::resource;
 
 use super::calls::Call;
 use super::watched::Watched;
-use super::{Context, HOT, name, say};
+use super::{Context, HOT, name, report};
 use crate::protocol::Line;
 
 /// The timing of a body.
-pub(super) struct Pace {
+pub(super) struct Timing {
     rounds: u32,
     /// The pause between the read and the write.
-    thinking: Duration,
+    pause: Duration,
     /// The pause has no await point. If the process is paused in it, it writes before it can learn
     /// that its lease has expired, and only the fencing token stops it.
     blocking: bool,
 }
 
-impl Pace {
+impl Timing {
     /// A body that changes no counter, for a lock with several holders.
-    pub(super) fn idle(random: &mut Rng) -> Pace {
-        Pace {
+    pub(super) fn idle(random: &mut Rng) -> Timing {
+        Timing {
             rounds: 0,
-            thinking: Duration::from_millis(random.u64(1..60)),
+            pause: Duration::from_millis(random.u64(1..60)),
             blocking: false,
         }
     }
 
     /// Most bodies are short. Some outlast the ttl and need renewals, but fewer on the hot locks.
-    pub(super) fn drawn(key: u64, random: &mut Rng) -> Pace {
+    pub(super) fn drawn(key: u64, random: &mut Rng) -> Timing {
         let short = Duration::from_millis(random.u64(1..8));
         match random.u8(..if key < HOT { 120 } else { 40 }) {
-            0 => Pace {
+            0 => Timing {
                 rounds: random.u32(10..30),
-                thinking: Duration::from_millis(100),
+                pause: Duration::from_millis(100),
                 blocking: false,
             },
-            1 => Pace {
+            1 => Timing {
                 rounds: 1,
-                thinking: Duration::from_millis(random.u64(500..4000)),
+                pause: Duration::from_millis(random.u64(500..4000)),
                 blocking: false,
             },
-            2..=15 | 50..90 => Pace {
+            2..=15 | 50..90 => Timing {
                 rounds: 1,
-                thinking: short,
+                pause: short,
                 blocking: true,
             },
             // Long enough for another holder to overlap, if the servers have lost the lock.
-            40..50 => Pace {
+            40..50 => Timing {
                 rounds: 1,
-                thinking: Duration::from_millis(random.u64(20..400)),
+                pause: Duration::from_millis(random.u64(20..400)),
                 blocking: false,
             },
-            _ => Pace {
+            _ => Timing {
                 rounds: 1,
-                thinking: short,
+                pause: short,
                 blocking: false,
             },
         }
@@ -74,15 +74,15 @@ pub(super) async fn hold(context: &Context, call: &Call, lease: Lease) {
     let id = context.next.fetch_add(1, Ordering::Relaxed);
     let fence = if context.without_fences { 0 } else { lease.fence().get() };
     let _watched = Watched::begin(id, call, lease, &context.watchers);
-    if call.pace.rounds == 0 {
-        tokio::time::sleep(call.pace.thinking).await;
+    if call.timing.rounds == 0 {
+        tokio::time::sleep(call.timing.pause).await;
     }
-    for _ in 0..call.pace.rounds {
+    for _ in 0..call.timing.rounds {
         match step(context, call, id, fence).await {
             Ok(Some(())) => {}
             Ok(None) => return,
             Err(error) => {
-                say(&Line::Wrong(format!("{error:#}")));
+                report(&Line::Error(format!("{error:#}")));
                 return;
             }
         }
@@ -97,10 +97,10 @@ async fn step(context: &Context, call: &Call, id: u64, fence: u64) -> Result<Opt
     let Some(value) = read else {
         return Ok(None);
     };
-    if call.pace.blocking {
-        thread::sleep(call.pace.thinking);
+    if call.timing.blocking {
+        thread::sleep(call.timing.pause);
     } else {
-        tokio::time::sleep(call.pace.thinking).await;
+        tokio::time::sleep(call.timing.pause).await;
     }
     let written: Option<u64> = resource::write(&key, fence, value + 1)
         .query_async(&mut connection)

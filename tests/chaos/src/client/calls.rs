@@ -9,25 +9,25 @@ use fastrand::Rng;
 use lock_runtime::{LockError, current, distributed_lock};
 use lock_tests::platform;
 
-use super::body::{Pace, hold};
-use super::{Context, EXPORT, HOT, LED, MANY, PERMITS, TTL, name, say};
+use super::body::{Timing, hold};
+use super::{Context, EXPORT, HOT, LEADER, MANY, PERMITS, TTL, name, report};
 use crate::protocol::Line;
 
 pub(super) struct Call {
     pub(super) key: u64,
-    pub(super) pace: Pace,
+    pub(super) timing: Timing,
     /// The time just before the call.
-    pub(super) asked: u64,
+    pub(super) requested: u64,
     /// The body has started, and will report its own end.
     pub(super) started: AtomicBool,
 }
 
 impl Call {
-    fn new(key: u64, pace: Pace) -> Self {
+    fn new(key: u64, timing: Timing) -> Self {
         Self {
             key,
-            pace,
-            asked: platform::now(),
+            timing,
+            requested: platform::now(),
             started: AtomicBool::new(false),
         }
     }
@@ -41,7 +41,7 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
         } else {
             HOT + random.u64(..MANY)
         };
-        let call = Call::new(key, Pace::drawn(key, &mut random));
+        let call = Call::new(key, Timing::drawn(key, &mut random));
         let wait = Duration::from_millis(if random.bool() { 0 } else { random.u64(200..2000) });
         let (style, mut other) = (random.u8(..5), random.fork());
         let calling = async {
@@ -56,12 +56,12 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
             // A caller that is cancelled, before the reply or in the middle of the body.
             let patience = Duration::from_millis(random.u64(..12));
             match tokio::time::timeout(patience, calling).await {
-                Ok(result) => tell(&call, result),
+                Ok(result) => report_error(&call, result),
                 Err(_) if call.started.load(Ordering::SeqCst) => {}
-                Err(_) => say(&Line::Unknown),
+                Err(_) => report(&Line::Unknown),
             }
         } else {
-            tell(&call, calling.await);
+            report_error(&call, calling.await);
         }
         tokio::time::sleep(Duration::from_millis(random.u64(2..40))).await;
     }
@@ -70,16 +70,16 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
 /// Acquires a permit again and again until the input ends.
 pub(super) async fn export_until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
-        let call = Call::new(EXPORT, Pace::idle(&mut random));
+        let call = Call::new(EXPORT, Timing::idle(&mut random));
         let request = context.manager.lock(name(EXPORT)).ttl(TTL).permits(PERMITS);
-        tell(&call, request.run(body(&context, &call)).await);
+        report_error(&call, request.run(body(&context, &call)).await);
     }
 }
 
 /// Updates two counters under two locks.
 async fn transfer(context: &Context, call: &Call, random: &mut Rng, wait: Duration) -> Result<(), LockError> {
     let to = (call.key + random.u64(1..HOT + MANY)) % (HOT + MANY);
-    let other = Call::new(to, Pace::drawn(to, random));
+    let other = Call::new(to, Timing::drawn(to, random));
     let request = context.manager.lock_all([name(call.key), name(to)]).ttl(TTL).wait(wait);
     let bodies = async {
         tokio::join!(body(context, call), body(context, &other));
@@ -90,32 +90,32 @@ async fn transfer(context: &Context, call: &Call, random: &mut Rng, wait: Durati
 /// Campaigns for leadership again and again until the input ends.
 pub(super) async fn lead_until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
-        let call = Call::new(LED, Pace::drawn(LED, &mut random));
-        let request = context.manager.lock(name(LED)).ttl(TTL);
-        tell(&call, request.lead(|lease| hold(&context, &call, lease)).await);
+        let call = Call::new(LEADER, Timing::drawn(LEADER, &mut random));
+        let request = context.manager.lock(name(LEADER)).ttl(TTL);
+        report_error(&call, request.lead(|lease| hold(&context, &call, lease)).await);
     }
 }
 
 /// Reports an outcome that the body has not reported.
-fn tell(call: &Call, result: Result<(), LockError>) {
+fn report_error(call: &Call, result: Result<(), LockError>) {
     let Err(error) = result else { return };
     let started = call.started.load(Ordering::SeqCst);
     let reason = error.to_string();
-    say(&match error.lost_reason() {
+    report(&match error.lost_reason() {
         // The body has reported the loss.
         Some(_) if started => return,
         Some(cause) => Line::LostOutside {
             cause: format!("{cause:?} before the body"),
         },
         None if error.is_conflict() => Line::Conflict,
-        None if error.is_unavailable() && no_answer(&reason) => Line::Unknown,
+        None if error.is_unavailable() && is_without_reply(&reason) => Line::Unknown,
         None if error.is_unavailable() => Line::Unavailable,
-        None => Line::Wrong(reason),
+        None => Line::Error(reason),
     });
 }
 
 /// Whether the error message means that a request was sent and got no reply.
-fn no_answer(reason: &str) -> bool {
+fn is_without_reply(reason: &str) -> bool {
     ["timed out", "broke", "came after"]
         .iter()
         .any(|sign| reason.contains(sign))
@@ -156,13 +156,13 @@ async fn with_a_guard(context: &Context, call: &Call, wait: Duration) -> Result<
     match guard.release().await {
         // The body ended with a valid lease, but the release has found it lost.
         Err(error) if was_held && let Some(cause) = error.lost_reason() => {
-            say(&Line::LostOutside {
+            report(&Line::LostOutside {
                 cause: format!("{cause:?} at the release"),
             });
             Ok(())
         }
         Err(error) if error.is_unavailable() => {
-            say(&Line::Unreleased);
+            report(&Line::Unreleased);
             Ok(())
         }
         result => result,
@@ -172,6 +172,6 @@ async fn with_a_guard(context: &Context, call: &Call, wait: Duration) -> Result<
 async fn body(context: &Context, call: &Call) {
     match current() {
         Some(lease) => hold(context, call, lease).await,
-        None => say(&Line::Wrong("no lease in a body".to_owned())),
+        None => report(&Line::Error("no lease in a body".to_owned())),
     }
 }

@@ -10,11 +10,11 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use super::calls::Call;
-use super::say;
+use super::report;
 use crate::protocol::Line;
 
 /// How often the lease's deadline is recorded. After a pause, an expired lease no longer shows it.
-const LOOK: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Reports the end of the body when it is dropped.
 pub(super) struct Watched {
@@ -34,7 +34,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn look(&self, lease: &Lease) {
+    fn record_deadline(&self, lease: &Lease) {
         let now = platform::now();
         let remaining = u64::try_from(lease.remaining().as_nanos()).unwrap_or_default();
         if remaining > 0 {
@@ -47,16 +47,16 @@ impl Watched {
     /// Reports the start of the body.
     pub(super) fn begin(id: u64, call: &Call, lease: Lease, watchers: &Handle) -> Watched {
         let granted = platform::now();
-        say(&Line::Got {
+        report(&Line::Started {
             id,
             key: call.key,
             fence: lease.fence().get(),
-            asked: call.asked,
+            requested: call.requested,
             granted,
         });
         let seen = Arc::new(Seen::default());
         seen.deadline.store(granted, Ordering::SeqCst);
-        seen.look(&lease);
+        seen.record_deadline(&lease);
         let watch = watchers.spawn(watch(lease.clone(), Arc::clone(&seen)));
         Watched { id, lease, seen, watch }
     }
@@ -70,7 +70,7 @@ async fn watch(lease: Lease, seen: Arc<Seen>) {
                 seen.lost.store(platform::now(), Ordering::SeqCst);
                 return;
             }
-            () = tokio::time::sleep(LOOK) => seen.look(&lease),
+            () = tokio::time::sleep(POLL_INTERVAL) => seen.record_deadline(&lease),
         }
     }
 }
@@ -80,16 +80,16 @@ impl Drop for Watched {
         let now = platform::now();
         self.watch.abort();
         let id = self.id;
-        say(&match self.lease.ensure_held() {
+        report(&match self.lease.ensure_held() {
             Err(LockError::Lost { reason, .. }) => {
                 // The body may notice the loss before the watcher does.
-                let told = match self.seen.lost.load(Ordering::SeqCst) {
+                let signalled = match self.seen.lost.load(Ordering::SeqCst) {
                     0 => now,
-                    told => told.min(now),
+                    signalled => signalled.min(now),
                 };
                 let until = match reason {
-                    LostReason::Expired => told.min(self.seen.deadline.load(Ordering::SeqCst)),
-                    _ => told,
+                    LostReason::Expired => signalled.min(self.seen.deadline.load(Ordering::SeqCst)),
+                    _ => signalled,
                 };
                 Line::Lost {
                     id,

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use fastrand::Rng;
 use lock_tests::{ClusterGroup, Proxy, RedisServer};
 
-use super::{Fault, Servers, follows, links, role, seconds, tell, until};
+use super::{Fault, Servers, follows, links, role, run_command, seconds, until};
 
 /// The nodes of a cluster.
 pub(crate) struct Cluster {
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     /// Three masters that serve all slots, and three replicas that follow them.
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let nodes = self.group.nodes();
         let masters = nodes.iter().filter(|node| role(node).as_deref() == Some("master"));
         let serves = |node: &RedisServer| {
@@ -116,8 +116,8 @@ impl Cluster {
 /// Makes the cluster redirect this node's clients to its proxy.
 fn announce(node: &RedisServer, link: &Proxy) -> Result<()> {
     let (port, bus) = (link.port().to_string(), (node.port() + 10_000).to_string());
-    tell(node, &["CONFIG", "SET", "cluster-announce-port", &port])?;
-    tell(node, &["CONFIG", "SET", "cluster-announce-bus-port", &bus])
+    run_command(node, &["CONFIG", "SET", "cluster-announce-port", &port])?;
+    run_command(node, &["CONFIG", "SET", "cluster-announce-bus-port", &bus])
 }
 
 impl Servers for Cluster {
@@ -147,7 +147,7 @@ impl Servers for Cluster {
         ]
     }
 
-    fn forgetful(&self) -> &'static [Fault] {
+    fn lossy_faults(&self) -> &'static [Fault] {
         // A paused master may be replaced.
         &[
             Fault::FailOver,
@@ -158,7 +158,7 @@ impl Servers for Cluster {
         ]
     }
 
-    fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
+    fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
         let number = self.a_master(random)?;
         let mut what = format!("{} of node {number} ({})", fault.name(), seconds(length));
         match fault {
@@ -187,23 +187,23 @@ impl Servers for Cluster {
                 thread::sleep(length);
                 self.group.resume(number);
             }
-            Fault::Flush => tell(self.group.node(number), &["FLUSHALL"])?,
+            Fault::Flush => run_command(self.group.node(number), &["FLUSHALL"])?,
             Fault::Fill => {
-                tell(self.group.node(number), &["CONFIG", "SET", "maxmemory", "1"])?;
+                run_command(self.group.node(number), &["CONFIG", "SET", "maxmemory", "1"])?;
                 thread::sleep(length);
-                tell(self.group.node(number), &["CONFIG", "SET", "maxmemory", "0"])?;
+                run_command(self.group.node(number), &["CONFIG", "SET", "maxmemory", "0"])?;
             }
-            _ if links::strike(&self.links[number], fault, length, random) => {}
-            other => bail!("`{}` does not happen to a cluster", other.name()),
+            _ if links::inject(&self.links[number], fault, length, random) => {}
+            other => bail!("`{}` is not a fault of a cluster", other.name()),
         }
         // The next fault needs a healthy cluster.
         self.close_slots();
-        until("three masters with a replica each", || self.is_well())?;
+        until("three masters with a replica each", || self.is_healthy())?;
         Ok(what)
     }
 
-    fn until_well(&mut self) -> Result<()> {
-        until("three masters with a replica each", || self.is_well())
+    fn until_healthy(&mut self) -> Result<()> {
+        until("three masters with a replica each", || self.is_healthy())
     }
 
     fn all(&self) -> Vec<&RedisServer> {

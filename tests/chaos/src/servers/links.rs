@@ -9,7 +9,7 @@ use lock_tests::Proxy;
 use super::Fault;
 
 /// Breaks the link for `length`. Returns false if `fault` is not a link fault.
-pub(super) fn strike(link: &Proxy, fault: Fault, length: Duration, random: &mut Rng) -> bool {
+pub(super) fn inject(link: &Proxy, fault: Fault, length: Duration, random: &mut Rng) -> bool {
     let begin = begin(link, fault, random);
     if begin {
         thread::sleep(length);

@@ -9,7 +9,7 @@ use lock_tests::{Proxy, RedisServer, RedlockGroup};
 
 use super::{Fault, Servers, begin, end, seconds};
 
-const MEMBERS: usize = 5;
+const SERVERS: usize = 5;
 
 pub(crate) struct Redlock {
     // Dropped first, so that nobody connects to a dead server.
@@ -19,7 +19,7 @@ pub(crate) struct Redlock {
 
 impl Redlock {
     pub(crate) fn start(rtt: Duration) -> Redlock {
-        let group = RedlockGroup::start(MEMBERS);
+        let group = RedlockGroup::start(SERVERS);
         let links = group
             .members
             .iter()
@@ -39,27 +39,27 @@ impl Servers for Redlock {
         format!("redlock://{}", addresses.join(","))
     }
 
-    fn forgetful(&self) -> &'static [Fault] {
+    fn lossy_faults(&self) -> &'static [Fault] {
         // A restart is safe, because a server without its data does not vote until the longest ttl
         // has passed.
         &[Fault::Flush]
     }
 
-    fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
-        let minority = MEMBERS - self.group.majority();
+    fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
+        let minority = SERVERS - self.group.majority();
         let count = match random.u8(..10) {
             // Flushing a majority loses all locks, which the topology `single` already covers.
             0 | 1 if fault != Fault::Flush => self.group.majority(),
             0..=4 => minority,
             _ => 1,
         };
-        let mut members: Vec<usize> = (0..MEMBERS).collect();
+        let mut members: Vec<usize> = (0..SERVERS).collect();
         random.shuffle(&mut members);
         members.truncate(count);
-        for member in &members {
+        for index in &members {
             begin(
-                &mut self.group.members[*member],
-                Some(&self.links[*member]),
+                &mut self.group.members[*index],
+                Some(&self.links[*index]),
                 fault,
                 random,
             )?;
@@ -67,8 +67,8 @@ impl Servers for Redlock {
         if !matches!(fault, Fault::Restart | Fault::Flush) {
             thread::sleep(length);
         }
-        for member in &members {
-            end(&mut self.group.members[*member], Some(&self.links[*member]), fault)?;
+        for index in &members {
+            end(&mut self.group.members[*index], Some(&self.links[*index]), fault)?;
         }
         Ok(format!("{} of {members:?} ({})", fault.name(), seconds(length)))
     }

@@ -1,7 +1,6 @@
 //! A master with two replicas, and three sentinels.
 //!
-//! Proxies only add distance here: connections are cut, and requests are held up, by the server
-//! itself.
+//! The proxies only add latency. The server itself cuts connections and delays requests.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use fastrand::Rng;
 use lock_tests::RedisServer;
 use lock_tests::sentinel_group::{SERVICE, SentinelGroup, SentinelSetup};
 
-use super::{Fault, Servers, follows, role, seconds, strike_one, tell, until};
+use super::{Fault, Servers, follows, inject_one, role, run_command, seconds, until};
 
 /// Three servers and their sentinels.
 pub(crate) struct Sentinel {
@@ -49,7 +48,7 @@ impl Sentinel {
     }
 
     /// One master, which all others follow.
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.agreed_master().is_some_and(|master| {
             let mut others = (0..self.group.servers.len()).filter(|number| *number != master);
             others.all(|number| follows(&self.group.servers[number]))
@@ -58,14 +57,14 @@ impl Sentinel {
 
     fn hand_off(&self) -> Result<()> {
         let old = self.group.master();
-        let mut asked = false;
+        let mut requested = false;
         until("another master", || {
             // Refused while a failover is under way, or no replica is good enough yet.
-            asked = asked
+            requested = requested
                 || self.group.sentinels[0]
                     .try_cli(&["SENTINEL", "FAILOVER", SERVICE])
                     .is_ok();
-            asked && self.agreed_master().is_some_and(|master| master != old)
+            requested && self.agreed_master().is_some_and(|master| master != old)
         })
     }
 }
@@ -90,7 +89,7 @@ impl Servers for Sentinel {
         ]
     }
 
-    fn forgetful(&self) -> &'static [Fault] {
+    fn lossy_faults(&self) -> &'static [Fault] {
         // A paused master may be replaced, and on a busy machine a delayed one too.
         &[
             Fault::FailOver,
@@ -102,7 +101,7 @@ impl Servers for Sentinel {
         ]
     }
 
-    fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
+    fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
         let number = self.group.master();
         let mut what = format!("{} of server {number} ({})", fault.name(), seconds(length));
         match fault {
@@ -122,7 +121,7 @@ impl Servers for Sentinel {
                 while Instant::now() < over {
                     // Cut the clients and subscribers, but not the replicas.
                     for kind in ["normal", "pubsub"] {
-                        tell(&self.group.servers[number], &["CLIENT", "KILL", "TYPE", kind])?;
+                        run_command(&self.group.servers[number], &["CLIENT", "KILL", "TYPE", kind])?;
                     }
                     thread::sleep(Duration::from_millis(random.u64(5..100)));
                 }
@@ -130,21 +129,21 @@ impl Servers for Sentinel {
             Fault::Delay => {
                 // Less than the second after which the sentinels consider it dead.
                 let hold_up = random.u64(50..800).to_string();
-                tell(&self.group.servers[number], &["CLIENT", "PAUSE", &hold_up, "ALL"])?;
+                run_command(&self.group.servers[number], &["CLIENT", "PAUSE", &hold_up, "ALL"])?;
                 thread::sleep(length);
             }
             Fault::Pause | Fault::Flush | Fault::Fill => {
-                strike_one(&mut self.group.servers[number], None, fault, length, random)?;
+                inject_one(&mut self.group.servers[number], None, fault, length, random)?;
             }
-            other => bail!("`{}` does not happen behind sentinels", other.name()),
+            other => bail!("`{}` is not a fault of Sentinel", other.name()),
         }
         // The next fault needs a master.
-        until("one master, which the others follow", || self.is_well())?;
+        until("one master, which the others follow", || self.is_healthy())?;
         Ok(what)
     }
 
-    fn until_well(&mut self) -> Result<()> {
-        until("one master, which the others follow", || self.is_well())
+    fn until_healthy(&mut self) -> Result<()> {
+        until("one master, which the others follow", || self.is_healthy())
     }
 
     fn all(&self) -> Vec<&RedisServer> {

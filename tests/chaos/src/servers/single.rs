@@ -6,7 +6,7 @@ use anyhow::Result;
 use fastrand::Rng;
 use lock_tests::{Proxy, RedisServer};
 
-use super::{Fault, Servers, seconds, strike_one};
+use super::{Fault, Servers, inject_one, seconds};
 
 /// One server.
 pub(crate) struct Single {
@@ -30,12 +30,12 @@ impl Servers for Single {
         self.link.url()
     }
 
-    fn forgetful(&self) -> &'static [Fault] {
+    fn lossy_faults(&self) -> &'static [Fault] {
         &[Fault::Kill, Fault::Restart, Fault::Flush]
     }
 
-    fn strike(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
-        strike_one(&mut self.server, Some(&self.link), fault, length, random)?;
+    fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
+        inject_one(&mut self.server, Some(&self.link), fault, length, random)?;
         Ok(format!("{} ({})", fault.name(), seconds(length)))
     }
 

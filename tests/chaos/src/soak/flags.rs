@@ -34,7 +34,7 @@ pub(crate) struct Work {
     pub(crate) log: String,
     /// A number that no other worker process has, also after a restart.
     #[arg(long)]
-    pub(crate) life: u32,
+    pub(crate) worker: u32,
 }
 
 /// One comparison of a short and a long queue.

@@ -14,16 +14,16 @@ pub(crate) enum Event {
     Started {
         key: u32,
         number: u32,
-        life: u32,
+        worker: u32,
     },
     Ended {
         key: u32,
         number: u32,
-        life: u32,
+        worker: u32,
     },
     /// The worker process is certainly dead.
     Killed {
-        life: u32,
+        worker: u32,
     },
 }
 
@@ -31,11 +31,11 @@ pub(crate) enum Event {
 #[derive(Debug, Clone)]
 pub(crate) struct Log {
     connection: MultiplexedConnection,
-    life: u32,
+    worker: u32,
 }
 
 impl Log {
-    pub(crate) async fn open(url: &str, life: u32) -> Result<Self> {
+    pub(crate) async fn open(url: &str, worker: u32) -> Result<Self> {
         let client = redis::Client::open(url).context("the log's URL")?;
         // With the client's default timeouts, a busy machine would make healthy jobs fail.
         let config = AsyncConnectionConfig::new()
@@ -44,29 +44,29 @@ impl Log {
         let connection = client.get_multiplexed_async_connection_with_config(&config).await;
         Ok(Self {
             connection: connection.context("the log's server")?,
-            life,
+            worker,
         })
     }
 
     pub(crate) async fn started(&self, key: u32, number: u32) -> Result<(), redis::RedisError> {
-        self.push(format!("s {key} {number} {}", self.life)).await
+        self.push(format!("s {key} {number} {}", self.worker)).await
     }
 
     pub(crate) async fn ended(&self, key: u32, number: u32) -> Result<(), redis::RedisError> {
-        self.push(format!("e {key} {number} {}", self.life)).await
+        self.push(format!("e {key} {number} {}", self.worker)).await
     }
 
-    pub(crate) async fn killed(&self, life: u32) -> Result<(), redis::RedisError> {
-        self.push(format!("k {life}")).await
+    pub(crate) async fn killed(&self, worker: u32) -> Result<(), redis::RedisError> {
+        self.push(format!("k {worker}")).await
     }
 
     /// Requests that this worker is killed, once for each job. Returns false if the job has
     /// requested it before.
     pub(crate) async fn request_kill(&self, key: u32, number: u32) -> Result<bool, redis::RedisError> {
         let mut connection = self.connection.clone();
-        let is_first = connection.set_nx(format!("asked {key} {number}"), 1).await?;
+        let is_first = connection.set_nx(format!("requested {key} {number}"), 1).await?;
         if is_first {
-            connection.rpush(VICTIMS, self.life).await?;
+            connection.rpush(VICTIMS, self.worker).await?;
         }
         Ok(is_first)
     }
@@ -110,14 +110,14 @@ fn parse(line: &str) -> Option<Event> {
         "s" => Event::Started {
             key: number()?,
             number: number()?,
-            life: number()?,
+            worker: number()?,
         },
         "e" => Event::Ended {
             key: number()?,
             number: number()?,
-            life: number()?,
+            worker: number()?,
         },
-        "k" => Event::Killed { life: number()? },
+        "k" => Event::Killed { worker: number()? },
         _ => return None,
     })
 }

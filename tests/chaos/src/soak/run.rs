@@ -10,9 +10,9 @@ use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{Proxy, RedisServer};
 
+use super::check::{JobId, check};
 use super::flags::Plan;
 use super::functions::{crash, fail, step};
-use super::judge::{Call, judge};
 use super::log::Log;
 
 use super::workers::Workers;
@@ -28,7 +28,7 @@ const KILLED: u32 = 1_000;
 const CRASHES: u32 = 2;
 /// A run that takes longer counts as hung.
 const LONGEST: Duration = Duration::from_secs(900);
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns whether the run has passed.
 #[tokio::main]
@@ -47,10 +47,10 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let storing = started.elapsed();
     let counts = locks.queue().counts().await?;
     let waiting = counts.due + counts.delayed;
-    println!("stored {waiting} calls for {} locks in {storing:.1?}", plan.keys);
+    println!("stored {waiting} jobs for {} locks in {storing:.1?}", plan.keys);
     ensure!(
         waiting == u64::from(plan.calls),
-        "{waiting} calls are stored, of {}",
+        "{waiting} jobs are stored, of {}",
         plan.calls
     );
 
@@ -67,7 +67,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     workers.stop().await?;
 
     let events = log.read().await?;
-    let found = judge(&events, &stored_by_key(plan), &poison.values().copied().collect());
+    let found = check(&events, &stored_by_key(plan), &poison.values().copied().collect());
     let (dead, poison): (_, HashSet<_>) = (dead(&locks).await?, poison.into_keys().collect());
     let rate = |time: Duration| format!("{:.0}", f64::from(plan.calls) / time.as_secs_f64());
     let row = |name: &str, value: &dyn Display| println!("{name:<52}{value}");
@@ -110,7 +110,7 @@ async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
 }
 
 /// Enqueues all jobs, in order for each key. Returns the poison jobs.
-async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, Call>> {
+async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, JobId>> {
     let callers = (0..CALLERS).map(|caller| {
         let (plan, log) = (plan.clone(), log.clone());
         tokio::spawn(async move {
@@ -130,7 +130,7 @@ async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, Call>> {
     Ok(all)
 }
 
-async fn store_one(plan: &Plan, log: &Log, call: Call, poison: &mut HashMap<Ticket, Call>) -> Result<()> {
+async fn store_one(plan: &Plan, log: &Log, call: JobId, poison: &mut HashMap<Ticket, JobId>) -> Result<()> {
     let (key, number) = call;
     // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
@@ -143,7 +143,7 @@ async fn store_one(plan: &Plan, log: &Log, call: Call, poison: &mut HashMap<Tick
     };
     let ticket = match outcome {
         Ok(Outcome::Queued(ticket)) => ticket,
-        other => anyhow::bail!("the call {number} for {key} was not stored: {other:?}"),
+        other => anyhow::bail!("the job {number} for {key} was not stored: {other:?}"),
     };
     if is_poison {
         poison.insert(ticket, call);
@@ -166,8 +166,8 @@ async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started:
     let mut next_kill = plan.kill_every;
     let mut next_line = Duration::from_secs(2);
     loop {
-        tokio::time::sleep(LOOK).await;
-        workers.look().await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        workers.replace_crashed().await?;
         workers.kill_victims().await?;
         let counts = queue.counts().await?;
         let left = counts.due + counts.delayed + counts.running;
@@ -175,7 +175,7 @@ async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started:
             return Ok(());
         }
         let now = started.elapsed();
-        ensure!(now < LONGEST, "{left} calls are left after {now:.0?}: {counts:?}");
+        ensure!(now < LONGEST, "{left} jobs are left after {now:.0?}: {counts:?}");
         if now > next_kill {
             // Between no time and twice the mean.
             next_kill = now + plan.kill_every.mul_f64(2.0 * fastrand::f64());
@@ -216,6 +216,6 @@ async fn left_over(server: &RedisServer) -> usize {
         if keys.is_empty() || start.elapsed() > Duration::from_secs(5) {
             return keys.len();
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -24,7 +24,7 @@ async fn wait(#[state] locks: &LockManager, key: String, number: u32) -> Result<
 }
 
 /// A server with jobs that stay queued.
-struct Place {
+struct Queue {
     server: RedisServer,
     locks: LockManager,
     _held: Vec<lock_runtime::LockGuard>,
@@ -43,25 +43,25 @@ const STEPS: [&str; 6] = [
 
 #[tokio::main]
 pub(crate) async fn run(plan: &Scale) -> Result<()> {
-    println!("filling one queue with {} calls and one with {}", plan.few, plan.many);
-    let mut places = [Place::filled(plan.few).await?, Place::filled(plan.many).await?];
+    println!("filling one queue with {} jobs and one with {}", plan.few, plan.many);
+    let mut queues = [Queue::filled(plan.few).await?, Queue::filled(plan.many).await?];
     for round in 0..plan.rounds {
-        for place in &mut places {
-            place.round(round).await?;
+        for queue in &mut queues {
+            queue.round(round).await?;
         }
         if round.is_multiple_of(500) {
             println!("round {round} of {}", plan.rounds);
         }
     }
     println!("\n{:<28}{:>12}{:>12}{:>8}", "median", plan.few, plan.many, "ratio");
-    let [few, many] = &mut places;
+    let [few, many] = &mut queues;
     for (index, step) in STEPS.iter().enumerate() {
         let (few, many) = (median(&mut few.times[index]), median(&mut many.times[index]));
         let ratio = many.as_secs_f64() / few.as_secs_f64();
         println!("{step:<28}{few:>12.1?}{many:>12.1?}{ratio:>8.2}");
     }
-    for place in &places {
-        let bytes = place.memory().await?;
+    for queue in &queues {
+        let bytes = queue.memory().await?;
         println!("memory of the server: {} MiB", bytes >> 20);
     }
     Ok(())
@@ -72,7 +72,7 @@ fn median(times: &mut [Duration]) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-impl Place {
+impl Queue {
     async fn filled(calls: u32) -> Result<Self> {
         let server = RedisServer::start();
         let locks = LockManager::builder()

@@ -17,8 +17,8 @@ const LEASE: Duration = Duration::from_secs(2);
 pub(crate) async fn run(work: &Work) -> Result<()> {
     // Poison jobs panic on purpose, so do not print that.
     std::panic::set_hook(Box::new(|_| {}));
-    let log = Log::open(&work.log, work.life).await?;
-    let owner = format!("life-{}", work.life);
+    let log = Log::open(&work.log, work.worker).await?;
+    let owner = format!("worker-{}", work.worker);
     let locks = LockManager::builder().url(&work.locks).owner(owner).connect().await?;
     let (end, ended) = oneshot::channel();
     std::thread::spawn(move || {

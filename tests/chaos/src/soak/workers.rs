@@ -13,7 +13,7 @@ pub(crate) struct Workers {
     log_url: String,
     log: Log,
     alive: Vec<(u32, Owned)>,
-    lives: u32,
+    started: u32,
     /// The number of workers that were killed.
     pub(crate) kills: u32,
     /// The number of workers that a job has crashed.
@@ -27,7 +27,7 @@ impl Workers {
             log_url,
             log,
             alive: Vec::new(),
-            lives: 0,
+            started: 0,
             kills: 0,
             crashes: 0,
         };
@@ -38,8 +38,8 @@ impl Workers {
     }
 
     fn add(&mut self) -> Result<()> {
-        self.lives += 1;
-        let life = self.lives;
+        self.started += 1;
+        let worker = self.started;
         let program = std::env::current_exe().context("this program's own path")?;
         let mut command = process::command(program);
         command.args([
@@ -48,11 +48,11 @@ impl Workers {
             &self.locks,
             "--log",
             &self.log_url,
-            "--life",
-            &life.to_string(),
+            "--worker",
+            &worker.to_string(),
         ]);
         command.stdin(Stdio::piped());
-        self.alive.push((life, Owned::spawn(command)));
+        self.alive.push((worker, Owned::spawn(command)));
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl Workers {
     /// Kills the workers that have requested it in the middle of a job.
     pub(crate) async fn kill_victims(&mut self) -> Result<()> {
         while let Some(victim) = self.log.next_victim().await? {
-            if let Some(index) = self.alive.iter().position(|(life, _)| *life == victim) {
+            if let Some(index) = self.alive.iter().position(|(worker, _)| *worker == victim) {
                 self.kill(index).await?;
             }
         }
@@ -72,24 +72,24 @@ impl Workers {
     }
 
     async fn kill(&mut self, index: usize) -> Result<()> {
-        let (life, mut process) = self.alive.swap_remove(index);
+        let (worker, mut process) = self.alive.swap_remove(index);
         process.kill();
         self.kills += 1;
-        self.log.killed(life).await?;
+        self.log.killed(worker).await?;
         self.add()
     }
 
     /// Replaces the workers that have crashed.
-    pub(crate) async fn look(&mut self) -> Result<()> {
+    pub(crate) async fn replace_crashed(&mut self) -> Result<()> {
         for index in (0..self.alive.len()).rev() {
             let Some(status) = self.alive[index].1.ended() else {
                 continue;
             };
             // A poison job aborts its worker with a signal. Any other exit is a bug.
             ensure!(status.code().is_none(), "a worker ended by itself: {status}");
-            let (life, _) = self.alive.swap_remove(index);
+            let (worker, _) = self.alive.swap_remove(index);
             self.crashes += 1;
-            self.log.killed(life).await?;
+            self.log.killed(worker).await?;
             self.add()?;
         }
         Ok(())
@@ -100,16 +100,14 @@ impl Workers {
         for (_, process) in &mut self.alive {
             drop(process.child().stdin.take());
         }
-        for (life, process) in &mut self.alive {
-            lock_tests::eventually(
-                "a worker that was told to stop ends",
-                Duration::from_secs(20),
-                async || process.ended().is_some(),
-            )
+        for (worker, process) in &mut self.alive {
+            lock_tests::eventually("a worker that was stopped exits", Duration::from_secs(20), async || {
+                process.ended().is_some()
+            })
             .await;
             ensure!(
                 process.ended().is_some_and(|status| status.success()),
-                "the worker of life {life} failed"
+                "the worker {worker} failed"
             );
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! One lock on the server, and the effects of the scripts.
 
-use super::{Holders, MOST, Mode, Safeguard};
+use super::{Holders, MAX_CLAIMS, Mode, Safeguard};
 use crate::TTL;
 
 /// What the server has of one lock, without its queue.
@@ -10,7 +10,7 @@ pub struct Lock {
     /// expires.
     pub key: Option<(usize, u8)>,
     /// The holder set: the ticks until each claim's entry expires.
-    pub set: [Option<u8>; MOST],
+    pub set: [Option<u8>; MAX_CLAIMS],
 }
 
 impl Lock {
@@ -20,14 +20,14 @@ impl Lock {
     }
 
     pub(super) fn has(&self, rules: &Holders, claim: usize) -> bool {
-        self.set[claim].is_some() || rules.is_alone(claim) && self.is_of(rules, claim)
+        self.set[claim].is_some() || rules.is_exclusive(claim) && self.is_of(rules, claim)
     }
 
     /// Whether the claim can get the lock now, if the claims in `before` have waited longer.
     pub(super) fn admits(&self, rules: &Holders, claim: usize, before: &[usize]) -> bool {
         let ignores = |safeguard| rules.claims[claim].0 == Mode::Shared && !rules.has(safeguard);
         let fits = self.key.is_none() || self.is_of(rules, claim) || ignores(Safeguard::SharedComparesMode);
-        let joins = |waiter: &usize| rules.limit(claim, *waiter) > 0 || ignores(Safeguard::SharedLooksAtQueue);
+        let joins = |waiter: &usize| rules.limit(claim, *waiter) > 0 || ignores(Safeguard::SharedChecksQueue);
         let counts = |left: &&u8| **left > 0 || !rules.has(Safeguard::ExpiredAreNotCounted);
         let holders = self.key.map_or(0, |_| self.set.iter().flatten().filter(counts).count());
         let limit = rules.limit(claim, claim) + usize::from(!rules.has(Safeguard::PermitsAreCounted));
@@ -36,9 +36,9 @@ impl Lock {
 
     /// Gives the lock to a claim that it admits.
     pub(super) fn grant(&mut self, rules: &Holders, claim: usize) {
-        let group = self.key.filter(|_| !rules.is_alone(claim));
+        let group = self.key.filter(|_| !rules.is_exclusive(claim));
         self.key = Some((group.map_or(claim, |(first, _)| first), TTL));
-        if !rules.is_alone(claim) {
+        if !rules.is_exclusive(claim) {
             let is_old = group.is_none() && rules.has(Safeguard::NewGroupDeletesOldSet);
             self.set = self.set.map(|left| left.filter(|left| *left > 0 && !is_old));
             self.set[claim] = Some(TTL);
@@ -48,7 +48,7 @@ impl Lock {
     /// Extends the claim's own hold. Returns false if there is none.
     pub(super) fn renew(&mut self, rules: &Holders, claim: usize) -> bool {
         let is_in_set = self.set[claim].is_some_and(|left| left > 0 || !rules.has(Safeguard::RenewalComparesTime));
-        let is_held = self.is_of(rules, claim) && (is_in_set || rules.is_alone(claim));
+        let is_held = self.is_of(rules, claim) && (is_in_set || rules.is_exclusive(claim));
         if is_held {
             self.set[claim] = is_in_set.then_some(TTL);
             self.key = self.key.map(|(first, _)| (first, TTL));
@@ -60,7 +60,7 @@ impl Lock {
     pub(super) fn release(&mut self, rules: &Holders, claim: usize) {
         let is_own = self.is_of(rules, claim);
         let was_in_set = self.set[claim].take().is_some();
-        if rules.is_alone(claim) {
+        if rules.is_exclusive(claim) {
             self.key = self.key.filter(|_| !is_own);
         } else if was_in_set && (is_own || !rules.has(Safeguard::ReleaseComparesKey)) {
             let longest = self.set.iter().flatten().max().filter(|left| **left > 0);

@@ -8,15 +8,15 @@
 //! step. Waiters notice an expiry or a forced release by their own timers. In a cluster, a hold
 //! ends and a waiter changes queues in one step.
 
+mod actions;
 mod lock;
-mod moves;
 mod properties;
 
+pub use actions::Action;
 pub use lock::Lock;
-pub use moves::Move;
 
 /// The maximum number of claims.
-pub const MOST: usize = 4;
+pub const MAX_CLAIMS: usize = 4;
 
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Safeguard {
     /// A shared claim joins shared holders only.
     SharedComparesMode,
     /// A shared claim is refused while a claim of another mode waits before it.
-    SharedLooksAtQueue,
+    SharedChecksQueue,
     /// A claim that finds no key deletes the set of earlier holders before it starts a new one.
     NewGroupDeletesOldSet,
     /// A renewal extends only an entry that has not expired.
@@ -36,7 +36,7 @@ pub enum Safeguard {
     /// The last one that leaves a set deletes the key only if it is that group's.
     ReleaseComparesKey,
     /// Every change notifies the next eligible waiter, even if the lock is not free.
-    EveryChangeTells,
+    EveryChangeNotifies,
     /// A claim that goes from one queue to another is not refused because of waiters that came
     /// after it.
     OldestFirst,
@@ -50,7 +50,7 @@ pub enum Safeguard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// As the only holder.
-    Alone,
+    Exclusive,
     /// Together with other shared holders.
     Shared,
     /// As one of at most this many holders.
@@ -70,15 +70,15 @@ pub struct Holders {
 
 /// One state of the whole system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct World {
+pub struct State {
     /// The two locks.
     pub locks: [Lock; 2],
     /// The claims.
-    pub claims: [Claim; MOST],
+    pub claims: [Claim; MAX_CLAIMS],
     /// The claims that were refused and do not hold their locks yet, the oldest first.
     pub order: Vec<usize>,
     /// In the last step, a claim overtook an older exclusive waiter.
-    pub passed_over: bool,
+    pub overtook: bool,
     /// In the last step, a waiter was given the lock.
     pub handed_off: bool,
 }
@@ -94,7 +94,7 @@ pub struct Claim {
     /// The lock in whose queue it is.
     pub queue: Option<usize>,
     /// It is in a queue, and was notified or its timer has fired.
-    pub is_told: bool,
+    pub is_notified: bool,
     /// In a cluster: it was refused, and has not yet given back what it has taken.
     pub is_refused: bool,
     /// The locks whose key an operator has deleted under it.
@@ -106,14 +106,14 @@ impl Holders {
         self.without != Some(safeguard)
     }
 
-    fn is_alone(&self, claim: usize) -> bool {
-        self.claims[claim].0 == Mode::Alone
+    fn is_exclusive(&self, claim: usize) -> bool {
+        self.claims[claim].0 == Mode::Exclusive
     }
 
     /// The number of holders that claim `one` allows if `other` is among them.
     fn limit(&self, one: usize, other: usize) -> usize {
         match (self.claims[one].0, self.claims[other].0) {
-            (Mode::Shared, Mode::Shared) => MOST,
+            (Mode::Shared, Mode::Shared) => MAX_CLAIMS,
             (Mode::Permits(permits), Mode::Permits(_)) => permits,
             _ => usize::from(one == other),
         }

@@ -1,6 +1,6 @@
 //! A client: its phase, its pending request, and its abandoned requests.
 
-use super::server::{Answer, Request};
+use super::server::{Reply, Request};
 use super::{Lease, Safeguard};
 use crate::{DRIFT, NOW, TTL};
 
@@ -9,12 +9,12 @@ use crate::{DRIFT, NOW, TTL};
 pub struct Client {
     /// Its phase.
     pub phase: Phase,
-    /// The request whose answer it waits for.
+    /// The request whose reply it waits for.
     pub call: Option<Call>,
-    /// Its requests that may still arrive, though nobody waits for their answers.
+    /// Its requests that may still arrive, though nobody waits for their replies.
     pub late: Late,
     /// An acquire got no reply, and may arrive after the next release (`InFlight::Lost`).
-    pub doubtful: bool,
+    pub has_unknown_acquire: bool,
     /// For the properties: the server has granted its claim.
     pub granted: bool,
 }
@@ -26,7 +26,7 @@ pub enum Phase {
     #[default]
     Idle,
     /// `acquire::call::Call`
-    Asking {
+    Acquiring {
         /// The number of its attempts.
         tries: u8,
     },
@@ -38,7 +38,7 @@ pub enum Phase {
         renewals: u8,
     },
     /// It releases the lock in case it has it: `release::start`, `ReleaseRetries::give_up`.
-    Clearing,
+    Releasing,
     /// It sends nothing more.
     Over,
 }
@@ -60,7 +60,7 @@ pub enum Stage {
     /// On its way to the server.
     Sent,
     /// Executed, with the reply in flight.
-    Answered(Answer),
+    Replied(Reply),
 }
 
 /// How many requests of each kind may still arrive.
@@ -77,16 +77,16 @@ pub struct Late {
 impl Client {
     /// Whether its body may continue: the lease is held, and its deadline is ahead
     /// (`LeaseInner::state`).
-    pub fn believes(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its reply.
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
             // The runtime instead repeats the release for ten seconds (`LATE_REQUEST_PERIOD`), by
             // when TCP has given up. The model knows when the last acquire has arrived or is lost.
-            self.doubtful &= self.late.acquires > 0;
+            self.has_unknown_acquire &= self.late.acquires > 0;
         }
         self.call = Some(Call {
             request,
@@ -95,11 +95,11 @@ impl Client {
         });
     }
 
-    /// Stops waiting for an answer (`Backend`: every operation has its own deadline). What is still
+    /// Stops waiting for a reply (`Backend`: every operation has its own deadline). What is still
     /// on its way may arrive at any time.
     pub(super) fn stop_waiting(&mut self) {
         let Some(call) = self.call.take() else { return };
-        self.doubtful |= call.request == Request::Acquire;
+        self.has_unknown_acquire |= call.request == Request::Acquire;
         if call.stage == Stage::Sent {
             *self.late.of(call.request) += 1;
         }
@@ -124,12 +124,12 @@ impl Client {
         }
         match &mut self.phase {
             Phase::Held { deadline, .. } if NOW >= *deadline => *deadline = 0,
-            Phase::Clearing | Phase::Over => self.granted = false,
+            Phase::Releasing | Phase::Over => self.granted = false,
             _ => {}
         }
     }
 
-    /// The deadline of a lease that was asked for at `sent` (`lease::state::deadline`).
+    /// The deadline of a lease that was requested at `sent` (`lease::state::deadline`).
     pub(super) fn deadline(rules: &Lease, sent: u8) -> u8 {
         let from = if rules.has(Safeguard::DeadlineFromSend) {
             sent

@@ -2,21 +2,21 @@
 //!
 //! A client is one claim: one token, used once. A process that locks twice is two of them.
 
+mod actions;
 mod client;
-mod moves;
 pub mod properties;
 mod server;
 
+pub use actions::Action;
 pub use client::{Call, Client, Late, Phase, Stage};
-pub use moves::Move;
-pub use server::{Answer, Request, Server};
+pub use server::{Reply, Request, Server};
 
 use stateright::{Model, Property};
 
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A deadline counts from before the request was sent, not from its answer (`Call::request`,
+    /// A deadline counts from before the request was sent, not from its reply (`Call::request`,
     /// `renewal::renew_batch`: `sent`).
     DeadlineFromSend,
     /// The deadline allows for clock drift (`lease::state::deadline`).
@@ -33,9 +33,9 @@ pub enum Safeguard {
     ExpiryWithTheKey,
     /// A caller that is cancelled after an unknown outcome releases the lock
     /// (`ReleaseRetries::give_up`).
-    ClearUp,
+    ReleaseAfterUnknown,
     /// The deletion is repeated as long as a lost request may arrive (`LATE_REQUEST_PERIOD`).
-    ClearUpAgain,
+    RepeatRelease,
     /// The fencing counter is a separate key, which survives releases and expiry
     /// (`lib/fences.lua`).
     CounterOutlivesKey,
@@ -56,7 +56,7 @@ pub struct Lease {
 
 /// One state of the whole system.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct World {
+pub struct State {
     /// The server. Its clock differs from the clients' by at most [`SKEW`](crate::SKEW) over a ttl.
     pub server: Server,
     /// The claims.
@@ -103,23 +103,23 @@ impl Lease {
 }
 
 impl Model for Lease {
-    type State = World;
-    type Action = Move;
+    type State = State;
+    type Action = Action;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World {
+    fn init_states(&self) -> Vec<State> {
+        vec![State {
             server: Server::default(),
             clients: vec![Client::default(); self.clients],
             seen: Seen::default(),
         }]
     }
 
-    fn actions(&self, world: &World, moves: &mut Vec<Move>) {
-        self.possible(world, moves);
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        self.possible(state, actions);
     }
 
-    fn next_state(&self, world: &World, step: Move) -> Option<World> {
-        let mut next = world.clone();
+    fn next_state(&self, state: &State, step: Action) -> Option<State> {
+        let mut next = state.clone();
         self.take(&mut next, step);
         next.clients.iter_mut().for_each(Client::settle);
         if self.has(Safeguard::CounterOutlivesKey) {
@@ -134,14 +134,14 @@ impl Model for Lease {
     }
 }
 
-impl World {
+impl State {
     /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0.
     fn shift_fences(&mut self) {
         let mut fences: Vec<&mut u8> = vec![&mut self.server.counter];
         fences.extend(self.seen.highest.as_mut());
         for client in &mut self.clients {
             if let Some(Call {
-                stage: Stage::Answered(Answer::Granted(fence)),
+                stage: Stage::Replied(Reply::Granted(fence)),
                 ..
             }) = &mut client.call
             {

@@ -3,15 +3,15 @@
 use stateright::Property;
 
 use super::client::{Client, Phase};
-use super::{Lease, World};
+use super::{Lease, State};
 use crate::{NOW, TTL};
 
 /// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
 /// Each holder has a higher fencing token than all before.
-pub const FENCES_GROW: &str = "fences grow over holders";
+pub const FENCES_INCREASE: &str = "fencing tokens increase";
 /// Every holder was granted the lock by the server.
-pub const UNKNOWN: &str = "unknown never runs a body";
+pub const UNKNOWN: &str = "every holder was granted the lock";
 /// Only an acquire makes a key.
 pub const NO_CREATION: &str = "a renewal never creates a key";
 /// No key is older than its ttl, from the last request of its own claim.
@@ -19,45 +19,45 @@ pub const TTL_ENDS: &str = "nothing outlives its ttl";
 /// A claim is refused only while another one has the key.
 pub const NOT_BY_ITSELF: &str = "no claim is refused because of itself";
 /// No key remains when all claims have ended and no request is in flight.
-pub const GIVEN_BACK: &str = "what nobody wants any more is given back";
+pub const NO_LEFTOVER: &str = "no key is left over";
 
 /// Every property.
 pub(super) fn all() -> Vec<Property<Lease>> {
     vec![
-        Property::always(ONE_HOLDER, |_, world: &World| world.holders() <= 1),
-        Property::always(FENCES_GROW, |_, world: &World| !world.seen.fence_not_above),
-        Property::always(UNKNOWN, |_, world: &World| {
+        Property::always(ONE_HOLDER, |_, state: &State| state.holders() <= 1),
+        Property::always(FENCES_INCREASE, |_, state: &State| !state.seen.fence_not_above),
+        Property::always(UNKNOWN, |_, state: &State| {
             let held = |client: &Client| matches!(client.phase, Phase::Held { .. });
-            world.clients.iter().all(|client| !held(client) || client.granted)
+            state.clients.iter().all(|client| !held(client) || client.granted)
         }),
-        Property::always(NO_CREATION, |_, world: &World| {
-            world.server.key.is_none_or(|key| !key.by_renewal)
+        Property::always(NO_CREATION, |_, state: &State| {
+            state.server.key.is_none_or(|key| !key.by_renewal)
         }),
-        Property::always(TTL_ENDS, |_, world: &World| {
-            world.server.key.is_none_or(|key| NOW < key.armed + TTL)
+        Property::always(TTL_ENDS, |_, state: &State| {
+            state.server.key.is_none_or(|key| NOW < key.armed + TTL)
         }),
-        Property::always(NOT_BY_ITSELF, |_, world: &World| !world.seen.refused_by_itself),
-        Property::always(GIVEN_BACK, |_, world: &World| {
+        Property::always(NOT_BY_ITSELF, |_, state: &State| !state.seen.refused_by_itself),
+        Property::always(NO_LEFTOVER, |_, state: &State| {
             let over = |client: &Client| client.phase == Phase::Over && client.late.is_none();
-            !world.clients.iter().all(over) || world.server.key.is_none()
+            !state.clients.iter().all(over) || state.server.key.is_none()
         }),
         // Without these, the invariants could hold vacuously.
-        Property::sometimes("somebody holds", |_, world: &World| world.holders() == 1),
-        Property::sometimes("a renewal moves a deadline", |_, world: &World| world.seen.renewed),
-        Property::sometimes("one holds after the other", |_, world: &World| world.seen.handed_off),
+        Property::sometimes("a claim holds the lock", |_, state: &State| state.holders() == 1),
+        Property::sometimes("a renewal extends a deadline", |_, state: &State| state.seen.renewed),
+        Property::sometimes("a second holder starts", |_, state: &State| state.seen.handed_off),
         Property::sometimes(
             "a key expires under a lease that has not noticed",
-            |_, world: &World| {
+            |_, state: &State| {
                 let held = |client: &Client| matches!(client.phase, Phase::Held { .. });
-                world.clients.iter().filter(|client| held(client)).count() > 1
+                state.clients.iter().filter(|client| held(client)).count() > 1
             },
         ),
     ]
 }
 
-impl World {
+impl State {
     /// How many bodies may continue now.
     fn holders(&self) -> usize {
-        self.clients.iter().filter(|client| client.believes()).count()
+        self.clients.iter().filter(|client| client.is_active()).count()
     }
 }

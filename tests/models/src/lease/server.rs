@@ -38,7 +38,7 @@ pub enum Request {
 
 /// The server's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Answer {
+pub enum Reply {
     /// Of an acquire: the claim holds the lock, with this fencing token.
     Granted(u8),
     /// Of an acquire: another claim does.
@@ -55,22 +55,22 @@ pub enum Answer {
 
 impl Server {
     /// Executes a request of `claim` atomically.
-    pub(super) fn apply(&mut self, rules: &Lease, claim: usize, request: Request) -> Answer {
+    pub(super) fn apply(&mut self, rules: &Lease, claim: usize, request: Request) -> Reply {
         let own = self.key.is_some_and(|key| key.owner == claim);
         match request {
             Request::Acquire => {
                 if self.key.is_some() && !(own && rules.has(Safeguard::Idempotent)) {
-                    return Answer::Busy;
+                    return Reply::Busy;
                 }
                 self.counter += 1;
                 let expires = rules.has(Safeguard::ExpiryWithTheKey);
                 self.key = Some(Key::of(claim, expires));
-                Answer::Granted(self.counter)
+                Reply::Granted(self.counter)
             }
             Request::Renew => match &mut self.key {
                 Some(key) if own => {
                     (key.armed, key.expires) = (NOW, true);
-                    Answer::Extended
+                    Reply::Extended
                 }
                 // `SET key value PX ttl`, as some libraries renew.
                 found if !rules.has(Safeguard::RenewalCompares) => {
@@ -79,18 +79,18 @@ impl Server {
                         by_renewal,
                         ..Key::of(claim, true)
                     });
-                    Answer::Extended
+                    Reply::Extended
                 }
-                Some(_) => Answer::Taken,
-                None => Answer::Missing,
+                Some(_) => Reply::Taken,
+                None => Reply::Missing,
             },
             Request::Release => match self.key {
-                None => Answer::Missing,
+                None => Reply::Missing,
                 Some(_) if own || !rules.has(Safeguard::ReleaseCompares) => {
                     self.forget(rules);
-                    Answer::Released
+                    Reply::Released
                 }
-                Some(_) => Answer::Taken,
+                Some(_) => Reply::Taken,
             },
         }
     }

@@ -19,7 +19,7 @@ pub enum Phase {
     #[default]
     Idle,
     /// The acquire was sent to all servers.
-    Asking {
+    Acquiring {
         /// The time just before the requests.
         sent: u8,
     },
@@ -47,11 +47,11 @@ pub enum Phase {
 impl Claim {
     /// Whether its body may continue: the lease is held, and its deadline is ahead
     /// (`LeaseInner::state`).
-    pub fn believes(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
 
-    /// The deadline of a lease that was asked for at `sent` (`lease::state::deadline`).
+    /// The deadline of a lease that was requested at `sent` (`lease::state::deadline`).
     pub(super) fn deadline(rules: &Redlock, sent: u8) -> u8 {
         let from = if rules.has(Safeguard::DeadlineFromSend) {
             sent
@@ -65,7 +65,7 @@ impl Claim {
     /// A tick has passed.
     pub(super) fn tick(&mut self) {
         let times: [Option<&mut u8>; 2] = match &mut self.phase {
-            Phase::Asking { sent } | Phase::Raising { sent, .. } => [Some(sent), None],
+            Phase::Acquiring { sent } | Phase::Raising { sent, .. } => [Some(sent), None],
             Phase::Held { deadline, round, .. } => [Some(deadline), round.as_mut()],
             Phase::Idle | Phase::Over => [None, None],
         };
@@ -78,7 +78,7 @@ impl Claim {
     pub(super) fn settle(&mut self, rules: &Redlock) {
         match &mut self.phase {
             Phase::Held { deadline, round, .. } if NOW >= *deadline => (*deadline, *round) = (0, None),
-            Phase::Asking { sent } | Phase::Raising { sent, .. } => *sent = (*sent).max(NOW - rules.ttl),
+            Phase::Acquiring { sent } | Phase::Raising { sent, .. } => *sent = (*sent).max(NOW - rules.ttl),
             Phase::Held { .. } | Phase::Idle | Phase::Over => {}
         }
     }

@@ -4,31 +4,31 @@
 //! arrives, and before the claim decides. Servers are interchangeable, so symmetric states are
 //! merged.
 
+mod actions;
 mod claim;
-mod member;
-mod moves;
 pub mod properties;
+mod server;
 
+pub use actions::Action;
 pub use claim::{Claim, Phase};
-pub use member::{Key, Link, Member, Vote};
-pub use moves::Move;
+pub use server::{Key, Link, Server, Vote};
 
 use stateright::{Model, Property};
 
 use crate::NOW;
 
-/// How many members make a majority.
+/// How many servers make a majority.
 pub const QUORUM: usize = 2;
 
 /// The maximum number of claims.
-pub const MOST: usize = 3;
+pub const MAX_CLAIMS: usize = 3;
 
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
     /// A server raises its counter to the proposal in the same step in which it grants.
     VoteCounts,
-    /// A member whose counter has come as far as the proposal does not count for it.
+    /// A server whose counter has come as far as the proposal does not count for it.
     VoteCompares,
     /// If too few servers accept the proposal, a higher fencing token is written to a majority
     /// before the hold starts (`raise_fence_counter.lua`).
@@ -40,14 +40,14 @@ pub enum Safeguard {
     DeadlineFromSend,
     /// The deadline allows for clock drift (`lease::state::deadline`).
     Drift,
-    /// A member that has lost its data does not vote before every lease that it knew is over.
+    /// A server that has lost its data does not vote before every lease that it knew is over.
     DelayedRestart,
     /// Its fencing counter is raised to the others' before it votes again.
     AdmissionRaises,
     /// To do so, it reads a majority without itself, which here is both others. A single one may
     /// not know the highest fencing token.
-    AdmissionHearsMajority,
-    /// A release deletes the claim's own value only (`release.lua`): it goes to all members, also
+    AdmissionReadsMajority,
+    /// A release deletes the claim's own value only (`release.lua`): it goes to all servers, also
     /// to those that have refused.
     ReleaseCompares,
     /// A renewal moves the deadline only when a majority has extended.
@@ -70,12 +70,12 @@ pub struct Redlock {
     /// write-back only takes time.
     pub has_fences: bool,
     /// Whether the third vote may be lost after the server has granted.
-    pub has_unheard_votes: bool,
+    pub has_lost_votes: bool,
     /// The maximum number of renewals for each hold.
     pub renewals: u8,
-    /// How often a member may restart without its data.
+    /// How often a server may restart without its data.
     pub restarts: u8,
-    /// A hold gives the key again to members that do not have it.
+    /// A hold gives the key again to servers that do not have it.
     pub repopulates: bool,
     /// The servers' initial counters, which earlier holds may have left different.
     pub counters: [u8; 3],
@@ -85,12 +85,12 @@ pub struct Redlock {
 
 /// One state of the whole system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct World {
+pub struct State {
     /// The servers. Their clocks differ from the clients' by at most [`SKEW`](crate::SKEW) over a
     /// ttl.
-    pub members: [Member; 3],
+    pub servers: [Server; 3],
     /// The claims; those beyond the model's number stay idle.
-    pub claims: [Claim; MOST],
+    pub claims: [Claim; MAX_CLAIMS],
     /// Restarts that are left.
     pub restarts: u8,
     /// Only the properties read this.
@@ -108,7 +108,7 @@ pub struct Seen {
     pub fence_not_above: bool,
     /// A confirmed renewal has moved a deadline.
     pub renewed: bool,
-    /// A member that had restarted gave a vote that counted.
+    /// A server that had restarted gave a vote that counted.
     pub voted_again: bool,
 }
 
@@ -120,31 +120,31 @@ impl Redlock {
 }
 
 impl Model for Redlock {
-    type State = World;
-    type Action = Move;
+    type State = State;
+    type Action = Action;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World {
-            members: self.counters.map(Member::new),
-            claims: [Claim::default(); MOST],
+    fn init_states(&self) -> Vec<State> {
+        vec![State {
+            servers: self.counters.map(Server::new),
+            claims: [Claim::default(); MAX_CLAIMS],
             restarts: self.restarts,
             seen: Seen::default(),
         }]
     }
 
-    fn actions(&self, world: &World, moves: &mut Vec<Move>) {
-        self.possible(world, moves);
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        self.possible(state, actions);
     }
 
-    fn next_state(&self, world: &World, step: Move) -> Option<World> {
-        let mut next = *world;
+    fn next_state(&self, state: &State, step: Action) -> Option<State> {
+        let mut next = *state;
         next.seen = Seen {
-            highest: world.seen.highest,
+            highest: state.seen.highest,
             ..Seen::default()
         };
         self.take(&mut next, step);
         next.settle(self);
-        let other = next.with_rivals_swapped();
+        let other = next.with_claims_swapped();
         Some(next.min(other))
     }
 
@@ -153,18 +153,18 @@ impl Model for Redlock {
     }
 }
 
-impl World {
+impl State {
     /// Clears irrelevant fields and sorts the servers, to reduce the number of states.
     fn settle(&mut self, rules: &Redlock) {
         for (number, claim) in self.claims.iter_mut().enumerate() {
             claim.settle(rules);
-            let is_under_way = self.members.iter().any(|member| member.links[number].acquire);
-            if !is_under_way && !matches!(claim.phase, Phase::Asking { .. }) {
+            let is_under_way = self.servers.iter().any(|server| server.links[number].acquire);
+            if !is_under_way && !matches!(claim.phase, Phase::Acquiring { .. }) {
                 claim.proposal = 0;
             }
-            for member in &mut self.members {
-                let own = member.is_held_by(number);
-                let link = &mut member.links[number];
+            for server in &mut self.servers {
+                let own = server.is_held_by(number);
+                let link = &mut server.links[number];
                 link.settle(claim.phase);
                 // A release that finds another value does nothing, now and later.
                 link.release &= own || !rules.has(Safeguard::ReleaseCompares);
@@ -174,13 +174,13 @@ impl World {
             self.shift_fences();
         }
         let oldest = NOW - rules.ttl;
-        for member in &mut self.members {
+        for server in &mut self.servers {
             if !rules.has_fences {
-                member.counter = 0;
+                server.counter = 0;
             }
-            member.restarted = member.restarted.map(|since| since.max(oldest));
+            server.restarted = server.restarted.map(|since| since.max(oldest));
         }
-        self.members.sort();
+        self.servers.sort();
     }
 
     /// Shifts the fencing tokens so that the lowest is 0, because only their order matters. This is
@@ -200,9 +200,9 @@ impl World {
     /// All but the proposals.
     fn fences(&mut self) -> Vec<&mut u8> {
         let mut fences: Vec<&mut u8> = self.seen.highest.iter_mut().collect();
-        for member in &mut self.members {
-            fences.push(&mut member.counter);
-            let votes = member.links.iter_mut().filter_map(|link| link.vote.as_mut());
+        for server in &mut self.servers {
+            fences.push(&mut server.counter);
+            let votes = server.links.iter_mut().filter_map(|link| link.vote.as_mut());
             fences.extend(votes.filter_map(|vote| match vote {
                 Vote::Counted => None,
                 Vote::Ahead(counter) => Some(counter),
@@ -218,30 +218,30 @@ impl World {
 
     /// The highest number that anybody knows of.
     pub(crate) fn highest_fence(&self) -> u8 {
-        let mut world = *self;
+        let mut state = *self;
         let proposals = self.claims.iter().map(|claim| claim.proposal);
-        let known = world.fences().into_iter().map(|fence| *fence);
+        let known = state.fences().into_iter().map(|fence| *fence);
         proposals.chain(known).max().unwrap_or_default()
     }
 
     /// The symmetric state in which the first two claims are swapped.
-    fn with_rivals_swapped(&self) -> Self {
+    fn with_claims_swapped(&self) -> Self {
         let mut other = *self;
         other.claims.swap(0, 1);
-        for member in &mut other.members {
-            member.links.swap(0, 1);
-            if let Some(key) = &mut member.key
+        for server in &mut other.servers {
+            server.links.swap(0, 1);
+            if let Some(key) = &mut server.key
                 && key.owner < 2
             {
                 key.owner = 1 - key.owner;
             }
         }
-        other.members.sort();
+        other.servers.sort();
         other
     }
 
-    /// For how many members `is_so` holds.
-    pub(crate) fn count(&self, is_so: impl Fn(&Member) -> bool) -> usize {
-        self.members.iter().filter(|member| is_so(member)).count()
+    /// For how many servers `is_so` holds.
+    pub(crate) fn count(&self, is_so: impl Fn(&Server) -> bool) -> usize {
+        self.servers.iter().filter(|server| is_so(server)).count()
     }
 }

@@ -1,13 +1,13 @@
 //! Claims that share a lock, or that want two locks.
 
-use lock_models::holders::Mode::{Alone, Permits, Shared};
+use lock_models::holders::Mode::{Exclusive, Permits, Shared};
 use lock_models::holders::{Holders, Safeguard};
 
 use crate::{assert_safe, assert_violated};
 
 /// One lock for claims of all modes.
 const SHARING: Holders = Holders {
-    claims: &[(Alone, &[0]), (Shared, &[0]), (Shared, &[0]), (Permits(2), &[0])],
+    claims: &[(Exclusive, &[0]), (Shared, &[0]), (Shared, &[0]), (Permits(2), &[0])],
     is_cluster: false,
     without: None,
 };
@@ -15,7 +15,7 @@ const SHARING: Holders = Holders {
 /// One lock for claims that do not agree on the number of permits.
 const PERMITS: Holders = Holders {
     claims: &[
-        (Alone, &[0]),
+        (Exclusive, &[0]),
         (Permits(1), &[0]),
         (Permits(2), &[0]),
         (Permits(2), &[0]),
@@ -25,21 +25,26 @@ const PERMITS: Holders = Holders {
 
 /// Three claims for two keys on one server, and one for a single key.
 const TWO_KEYS: Holders = Holders {
-    claims: &[(Alone, &[0, 1]), (Alone, &[1, 0]), (Alone, &[0, 1]), (Alone, &[1])],
+    claims: &[
+        (Exclusive, &[0, 1]),
+        (Exclusive, &[1, 0]),
+        (Exclusive, &[0, 1]),
+        (Exclusive, &[1]),
+    ],
     ..SHARING
 };
 
 /// Three claims for two keys on two nodes.
 const TWO_NODES: Holders = Holders {
-    claims: &[(Alone, &[0, 1]), (Alone, &[1, 0]), (Alone, &[1, 0])],
+    claims: &[(Exclusive, &[0, 1]), (Exclusive, &[1, 0]), (Exclusive, &[1, 0])],
     is_cluster: true,
     without: None,
 };
 
 const ONE_MODE: &str = "all holders have one mode";
 const LIMIT: &str = "no more holders than permits";
-const NO_PASSING: &str = "nobody passes an `Alone` waiter";
-const GOES_ON: &str = "somebody can go on";
+const NO_PASSING: &str = "no claim overtakes an exclusive waiter";
+const PROGRESS: &str = "some claim makes progress";
 const HANDED_OVER: &str = "a waiter is given the lock";
 
 #[test]
@@ -72,14 +77,18 @@ fn removing_any_safeguard_violates_its_property() {
             "a dead holder's permit is free",
         ),
         (SHARING, Safeguard::SharedComparesMode, ONE_MODE),
-        (SHARING, Safeguard::SharedLooksAtQueue, NO_PASSING),
+        (SHARING, Safeguard::SharedChecksQueue, NO_PASSING),
         (SHARING, Safeguard::NewGroupDeletesOldSet, "no set outlives its holders"),
         (SHARING, Safeguard::RenewalComparesTime, NO_PASSING),
         (SHARING, Safeguard::ReleaseComparesKey, ONE_MODE),
-        (PERMITS, Safeguard::EveryChangeTells, "somebody wakes the waiters"),
-        (TWO_KEYS, Safeguard::OldestFirst, GOES_ON),
+        (
+            PERMITS,
+            Safeguard::EveryChangeNotifies,
+            "an eligible waiter is notified",
+        ),
+        (TWO_KEYS, Safeguard::OldestFirst, PROGRESS),
         (TWO_NODES, Safeguard::FirstKeyIsGivenBack, "waiters hold nothing"),
-        (TWO_NODES, Safeguard::KeysHaveOneOrder, GOES_ON),
+        (TWO_NODES, Safeguard::KeysHaveOneOrder, PROGRESS),
     ] {
         let without = Some(safeguard);
         assert_violated(Holders { without, ..model }, property);

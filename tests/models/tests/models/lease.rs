@@ -1,7 +1,7 @@
 //! Leases on one server.
 
 use lock_models::lease::properties::{
-    FENCES_GROW, GIVEN_BACK, NO_CREATION, NOT_BY_ITSELF, ONE_HOLDER, TTL_ENDS, UNKNOWN,
+    FENCES_INCREASE, NO_CREATION, NO_LEFTOVER, NOT_BY_ITSELF, ONE_HOLDER, TTL_ENDS, UNKNOWN,
 };
 use lock_models::lease::{Lease, Safeguard};
 
@@ -45,9 +45,9 @@ fn removing_any_safeguard_violates_its_property() {
         (PAIR, Safeguard::UnknownIsNoGrant, UNKNOWN),
         (PAIR, Safeguard::UnknownIsNoGrant, ONE_HOLDER),
         (PAIR, Safeguard::ExpiryWithTheKey, TTL_ENDS),
-        (PAIR, Safeguard::ClearUp, GIVEN_BACK),
-        (PAIR, Safeguard::ClearUpAgain, GIVEN_BACK),
-        (PAIR, Safeguard::CounterOutlivesKey, FENCES_GROW),
+        (PAIR, Safeguard::ReleaseAfterUnknown, NO_LEFTOVER),
+        (PAIR, Safeguard::RepeatRelease, NO_LEFTOVER),
+        (PAIR, Safeguard::CounterOutlivesKey, FENCES_INCREASE),
     ] {
         let without = Some(safeguard);
         assert_violated(Lease { without, ..model }, property);

@@ -1,6 +1,6 @@
 //! Redlock on three servers.
 
-use lock_models::redlock::properties::{FENCES_GROW, ONE_HOLDER};
+use lock_models::redlock::properties::{FENCES_INCREASE, ONE_HOLDER};
 use lock_models::redlock::{Redlock, Safeguard};
 
 use crate::{assert_safe, assert_violated};
@@ -12,7 +12,7 @@ const PAIR: Redlock = Redlock {
     has_time: true,
     has_skew: true,
     has_fences: false,
-    has_unheard_votes: false,
+    has_lost_votes: false,
     renewals: 0,
     restarts: 0,
     repopulates: false,
@@ -28,7 +28,7 @@ const RENEWING: Redlock = Redlock {
     ..PAIR
 };
 
-/// A member loses its data.
+/// A server loses its data.
 const RESTARTING: Redlock = Redlock { restarts: 1, ..PAIR };
 
 /// Three claims, for violations that need a third one.
@@ -42,7 +42,7 @@ const TRIO: Redlock = Redlock {
 const FENCED: Redlock = Redlock {
     ttl: 2,
     has_fences: true,
-    has_unheard_votes: true,
+    has_lost_votes: true,
     counters: [0, 0, 2],
     ..PAIR
 };
@@ -50,7 +50,7 @@ const FENCED: Redlock = Redlock {
 /// The same, and a server loses its counter.
 const FENCED_RESTARTING: Redlock = Redlock {
     has_skew: false,
-    has_unheard_votes: false,
+    has_lost_votes: false,
     restarts: 1,
     counters: [0, 0, 0],
     ..FENCED
@@ -100,15 +100,15 @@ fn fences_increase_with_three_claims() {
 #[test]
 fn removing_any_safeguard_violates_its_property() {
     for (model, safeguard, property) in [
-        (FENCED, Safeguard::FenceWriteBack, FENCES_GROW),
-        (FENCED, Safeguard::RaiseCompares, FENCES_GROW),
-        (FENCED, Safeguard::VoteCounts, FENCES_GROW),
-        (FENCED, Safeguard::VoteCompares, FENCES_GROW),
+        (FENCED, Safeguard::FenceWriteBack, FENCES_INCREASE),
+        (FENCED, Safeguard::RaiseCompares, FENCES_INCREASE),
+        (FENCED, Safeguard::VoteCounts, FENCES_INCREASE),
+        (FENCED, Safeguard::VoteCompares, FENCES_INCREASE),
         (PAIR, Safeguard::DeadlineFromSend, ONE_HOLDER),
         (PAIR, Safeguard::Drift, ONE_HOLDER),
         (RESTARTING, Safeguard::DelayedRestart, ONE_HOLDER),
-        (FENCED_RESTARTING, Safeguard::AdmissionRaises, FENCES_GROW),
-        (FENCED_RESTARTING, Safeguard::AdmissionHearsMajority, FENCES_GROW),
+        (FENCED_RESTARTING, Safeguard::AdmissionRaises, FENCES_INCREASE),
+        (FENCED_RESTARTING, Safeguard::AdmissionReadsMajority, FENCES_INCREASE),
         (TRIO, Safeguard::ReleaseCompares, ONE_HOLDER),
         (RENEWING, Safeguard::RenewalMajority, ONE_HOLDER),
     ] {

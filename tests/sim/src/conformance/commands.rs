@@ -1,53 +1,53 @@
 //! The plain commands that the library and its client library send.
 
 use super::Step::{Message, UntilGone};
-use super::{As, Case, Step, ask, on, words, xadd};
+use super::{Case, Compare, Step, on, send, words, xadd};
 
 pub(super) fn data() -> Vec<Case> {
     vec![
         Case::new(
             "strings are set, read, counted and deleted",
             [
-                ask("GET a; SET a 1; GET a; SET b 2 PX 500000"),
-                ask("PTTL b").about(500_000),
-                ask("SET b 3; PTTL b; SET b 4 NX; SET c 5 XX; SET c 5 NX PX 500000; SET c 6 NX PX 0"),
-                ask("MGET a b c d; EXISTS a b d; DEL a b d; PTTL d"),
+                send("GET a; SET a 1; GET a; SET b 2 PX 500000"),
+                send("PTTL b").about(500_000),
+                send("SET b 3; PTTL b; SET b 4 NX; SET c 5 XX; SET c 5 NX PX 500000; SET c 6 NX PX 0"),
+                send("MGET a b c d; EXISTS a b d; DEL a b d; PTTL d"),
             ],
         ),
         Case::new(
             "a key expires after its ttl",
             [
-                ask("SET a 1 PX 30"),
+                send("SET a 1 PX 30"),
                 UntilGone("a"),
-                ask("GET a; PEXPIRE a 500000; PTTL a"),
+                send("GET a; PEXPIRE a 500000; PTTL a"),
             ],
         ),
         Case::new(
             "SET rejects an invalid ttl, and PEXPIRE with a negative one deletes the key",
             [
-                ask("SET a 1 PX 0; SET a 1 PX -5; SET a 1 PX x; SET a 1; PEXPIRE a x; PEXPIRE a -1"),
-                ask("EXISTS a"),
+                send("SET a 1 PX 0; SET a 1 PX -5; SET a 1 PX x; SET a 1; PEXPIRE a x; PEXPIRE a -1"),
+                send("EXISTS a"),
             ],
         ),
         Case::new(
             "out of memory, commands that allocate are refused",
             [
-                ask("SET a 1 PX 500000; CONFIG SET maxmemory 1; SET a 2; PEXPIRE a 900000; DEL a"),
-                ask("CONFIG SET maxmemory 0; GET a"),
+                send("SET a 1 PX 500000; CONFIG SET maxmemory 1; SET a 2; PEXPIRE a 900000; DEL a"),
+                send("CONFIG SET maxmemory 0; GET a"),
             ],
         ),
         Case::new(
             "commands without their arguments are refused",
-            [ask("GET"), ask("SET a"), ask("PTTL a b"), ask("TIME 1")],
+            [send("GET"), send("SET a"), send("PTTL a b"), send("TIME 1")],
         ),
         Case::new(
             "GETRANGE reads part of a string",
             [
-                ask("GETRANGE a 0 9; SET a hello; GETRANGE a 0 1; GETRANGE a 0 99; GETRANGE a -3 -1"),
-                ask("RPUSH b x; GETRANGE b 0 1"),
+                send("GETRANGE a 0 9; SET a hello; GETRANGE a 0 1; GETRANGE a 0 99; GETRANGE a -3 -1"),
+                send("RPUSH b x; GETRANGE b 0 1"),
             ],
         ),
-        Case::new("TIME returns two strings", [ask("TIME").compared(As::Shape)]),
+        Case::new("TIME returns two strings", [send("TIME").compared(Compare::Shape)]),
     ]
 }
 
@@ -57,37 +57,37 @@ pub(super) fn collections() -> Vec<Case> {
         Case::new(
             "a sorted set is ordered by score, then by member",
             [
-                ask("ZADD a 2 x; ZADD a 1 z; ZADD a 1 y; ZADD a 3 x; ZRANGE a 0 -1; ZCARD a; ZSCORE a x"),
-                ask("ZSCORE a w; ZREVRANGE a 0 0 WITHSCORES; ZADD a 3 xx; ZREVRANGE a 0 0 WITHSCORES"),
-                ask("ZRANGEBYSCORE a 1.5 +inf; ZRANGEBYSCORE a -inf 1; ZRANGE a 0 0 WITHSCORES"),
-                ask("ZRANGE a -2 9; ZREVRANGE a 1 2; ZADD a 1800000005000 w; ZSCORE a w"),
-                ask("ZREMRANGEBYSCORE a -inf 1; ZREMRANGEBYSCORE a -inf 1; ZRANGE a 0 -1"),
+                send("ZADD a 2 x; ZADD a 1 z; ZADD a 1 y; ZADD a 3 x; ZRANGE a 0 -1; ZCARD a; ZSCORE a x"),
+                send("ZSCORE a w; ZREVRANGE a 0 0 WITHSCORES; ZADD a 3 xx; ZREVRANGE a 0 0 WITHSCORES"),
+                send("ZRANGEBYSCORE a 1.5 +inf; ZRANGEBYSCORE a -inf 1; ZRANGE a 0 0 WITHSCORES"),
+                send("ZRANGE a -2 9; ZREVRANGE a 1 2; ZADD a 1800000005000 w; ZSCORE a w"),
+                send("ZREMRANGEBYSCORE a -inf 1; ZREMRANGEBYSCORE a -inf 1; ZRANGE a 0 -1"),
             ],
         ),
         Case::new(
             "a sorted set without members is deleted, with its time to live",
             [
-                ask("ZADD a 1 x; PEXPIRE a 500000; ZADD a 2 x"),
-                ask("PTTL a").about(500_000),
-                ask("ZREM a y; ZREM a x; ZREM a x; EXISTS a; ZADD a 1 x; PTTL a"),
-                ask("ZREMRANGEBYSCORE a -inf +inf; EXISTS a; ZRANGE a 0 -1; ZREVRANGE a 0 0 WITHSCORES"),
-                ask("ZCARD a; ZSCORE a x; ZADD a 1 x; DEL a; ZCARD a"),
+                send("ZADD a 1 x; PEXPIRE a 500000; ZADD a 2 x"),
+                send("PTTL a").about(500_000),
+                send("ZREM a y; ZREM a x; ZREM a x; EXISTS a; ZADD a 1 x; PTTL a"),
+                send("ZREMRANGEBYSCORE a -inf +inf; EXISTS a; ZRANGE a 0 -1; ZREVRANGE a 0 0 WITHSCORES"),
+                send("ZCARD a; ZSCORE a x; ZADD a 1 x; DEL a; ZCARD a"),
             ],
         ),
         Case::new(
             "sorted set commands reject wrong types and arguments",
             [
-                ask("ZADD a 1 x; GET a; RPUSH a x; SET b x; ZADD b 1 x; ZREM b x; ZSCORE b x; ZCARD b"),
-                ask("ZRANGE b 0 -1; ZRANGEBYSCORE b 0 1; ZREVRANGE b 0 0 WITHSCORES"),
-                ask("ZREMRANGEBYSCORE b 0 1; ZADD a x x; ZRANGEBYSCORE a x 1; ZREMRANGEBYSCORE a 1 x"),
-                ask("ZADD a 1; ZCARD"),
+                send("ZADD a 1 x; GET a; RPUSH a x; SET b x; ZADD b 1 x; ZREM b x; ZSCORE b x; ZCARD b"),
+                send("ZRANGE b 0 -1; ZRANGEBYSCORE b 0 1; ZREVRANGE b 0 0 WITHSCORES"),
+                send("ZREMRANGEBYSCORE b 0 1; ZADD a x x; ZRANGEBYSCORE a x 1; ZREMRANGEBYSCORE a 1 x"),
+                send("ZADD a 1; ZCARD"),
             ],
         ),
         Case::new(
             "out of memory, ZADD fails and ZREM succeeds",
             [
-                ask("ZADD a 1 x; ZADD a 2 y; CONFIG SET maxmemory 1; ZADD a 3 x; RPUSH b 1; ZREM a x"),
-                ask("ZREMRANGEBYSCORE a -inf +inf; CONFIG SET maxmemory 0; EXISTS a b"),
+                send("ZADD a 1 x; ZADD a 2 y; CONFIG SET maxmemory 1; ZADD a 3 x; RPUSH b 1; ZREM a x"),
+                send("ZREMRANGEBYSCORE a -inf +inf; CONFIG SET maxmemory 0; EXISTS a b"),
             ],
         ),
     ]
@@ -103,21 +103,21 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "SET NX GET takes a free lock, and returns the value of a taken one",
             [
-                ask("SET lock:a me NX GET PX 500000; GET lock:a"),
-                ask("PTTL lock:a").about(500_000),
-                ask("SET lock:a you NX GET PX 900000; SET lock:a me NX GET PX 900000; GET lock:a"),
-                ask("PTTL lock:a").about(500_000),
-                ask("SET lock:a you GET NX PX 900000; SET lock:a you XX GET PX 900000"),
-                ask("SET lock:b you XX GET PX 900000; SET lock:a me GET; MGET lock:a lock:b"),
+                send("SET lock:a me NX GET PX 500000; GET lock:a"),
+                send("PTTL lock:a").about(500_000),
+                send("SET lock:a you NX GET PX 900000; SET lock:a me NX GET PX 900000; GET lock:a"),
+                send("PTTL lock:a").about(500_000),
+                send("SET lock:a you GET NX PX 900000; SET lock:a you XX GET PX 900000"),
+                send("SET lock:b you XX GET PX 900000; SET lock:a me GET; MGET lock:a lock:b"),
             ],
         ),
         Case::new(
             "SET NX GET refuses a key of another type, invalid times and unknown options",
             [
-                ask("RPUSH lock:a x; SET lock:a me NX GET PX 500000; SET lock:a me NX PX 500000"),
-                ask("SET lock:a me NX GET PX 0; SET lock:b me NX GET PX 0; SET lock:b me NX GET PX x"),
-                ask("SET lock:b me NX GET PX; SET lock:b me NX XX GET; SET lock:b me NX GET SOON"),
-                ask("EXISTS lock:b; LRANGE lock:a 0 -1"),
+                send("RPUSH lock:a x; SET lock:a me NX GET PX 500000; SET lock:a me NX PX 500000"),
+                send("SET lock:a me NX GET PX 0; SET lock:b me NX GET PX 0; SET lock:b me NX GET PX x"),
+                send("SET lock:b me NX GET PX; SET lock:b me NX XX GET; SET lock:b me NX GET SOON"),
+                send("EXISTS lock:b; LRANGE lock:a 0 -1"),
             ],
         ),
         Case::new(
@@ -125,16 +125,16 @@ pub(super) fn locks() -> Vec<Case> {
             [
                 xadd("fences", "*"),
                 xadd("fences", "*"),
-                ask("PTTL fences"),
+                send("PTTL fences"),
                 xadd("fences", "5-5"),
                 xadd("fences", "0-0"),
                 xadd("fences", "x"),
-                xadd("fences", "4000000000000-7").compared(As::Exact),
-                xadd("fences", "4000000000000-7").compared(As::Exact),
-                xadd("fences", "*").compared(As::Exact),
-                xadd("fences", "4000000000001").compared(As::Exact),
-                words(&["XADD", "fences", "MAXLEN", "0", "*", "f", ""]).compared(As::Exact),
-                words(&["XADD", "fences", "maxlen", "=", "0", "*", "f", ""]).compared(As::Exact),
+                xadd("fences", "4000000000000-7").compared(Compare::Exact),
+                xadd("fences", "4000000000000-7").compared(Compare::Exact),
+                xadd("fences", "*").compared(Compare::Exact),
+                xadd("fences", "4000000000001").compared(Compare::Exact),
+                words(&["XADD", "fences", "MAXLEN", "0", "*", "f", ""]).compared(Compare::Exact),
+                words(&["XADD", "fences", "maxlen", "=", "0", "*", "f", ""]).compared(Compare::Exact),
             ],
         ),
         Case::new(
@@ -142,7 +142,7 @@ pub(super) fn locks() -> Vec<Case> {
             [
                 xadd("fences", "*"),
                 xadd("fences", "*"),
-                ask("FLUSHALL; SET timer x PX 5"),
+                send("FLUSHALL; SET timer x PX 5"),
                 UntilGone("timer"),
                 xadd("fences", "*"),
             ],
@@ -150,7 +150,7 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "XADD with NOMKSTREAM creates no stream",
             [
-                ask("XADD fences NOMKSTREAM MAXLEN ~ 1 * f x; EXISTS fences"),
+                send("XADD fences NOMKSTREAM MAXLEN ~ 1 * f x; EXISTS fences"),
                 xadd("fences", "*"),
                 words(&[
                     "XADD",
@@ -162,34 +162,34 @@ pub(super) fn locks() -> Vec<Case> {
                     "f",
                     "",
                 ])
-                .compared(As::Exact),
+                .compared(Compare::Exact),
             ],
         ),
         Case::new(
             "stream commands reject wrong types and arguments",
             [
-                ask("SET a x"),
+                send("SET a x"),
                 xadd("a", "*"),
-                ask("RPUSH b x"),
+                send("RPUSH b x"),
                 xadd("b", "*"),
                 xadd("c", "*"),
-                ask("GET c; MGET c; RPUSH c x; LRANGE c 0 -1; SET c x NX GET PX 500000; SET c x; GET c"),
-                ask("XADD c; XADD c MAXLEN 0"),
+                send("GET c; MGET c; RPUSH c x; LRANGE c 0 -1; SET c x NX GET PX 500000; SET c x; GET c"),
+                send("XADD c; XADD c MAXLEN 0"),
             ],
         ),
         Case::new(
             "a conditional delete deletes only a key with this value",
-            [ask("SET lock:a me PX 500000")]
+            [send("SET lock:a me PX 500000")]
                 .into_iter()
                 .chain(delete("lock:a", "you"))
-                .chain([ask("GET lock:a")])
+                .chain([send("GET lock:a")])
                 .chain(delete("lock:a", "me"))
                 .chain(delete("lock:a", "me"))
-                .chain([ask("EXISTS lock:a"), ask("RPUSH lock:a me")])
+                .chain([send("EXISTS lock:a"), send("RPUSH lock:a me")])
                 .chain(delete("lock:a", "me"))
                 .chain([
-                    ask("LRANGE lock:a 0 -1; DELIFEQ lock:a; DELIFEQ lock:a me you; DELEX lock:a IFEQ"),
-                    ask("DELEX lock:a IFEQ me you; delex lock:b ifeq me"),
+                    send("LRANGE lock:a 0 -1; DELIFEQ lock:a; DELIFEQ lock:a me you; DELEX lock:a IFEQ"),
+                    send("DELEX lock:a IFEQ me you; delex lock:b ifeq me"),
                 ]),
         ),
         Case::new(
@@ -199,18 +199,18 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "out of memory, SET NX GET fails even on a held lock, and deletes succeed",
             [
-                ask("SET lock:a me PX 500000; SET lock:b me PX 500000"),
+                send("SET lock:a me PX 500000; SET lock:b me PX 500000"),
                 xadd("fences", "*"),
-                ask("CONFIG SET maxmemory 1; SET lock:a you NX GET PX 500000"),
-                ask("SET lock:c you NX GET PX 500000; SET lock:c you NX GET PX 0"),
-                ask("SET lock:c you NX GET SOON; SET lock:c"),
+                send("CONFIG SET maxmemory 1; SET lock:a you NX GET PX 500000"),
+                send("SET lock:c you NX GET PX 500000; SET lock:c you NX GET PX 0"),
+                send("SET lock:c you NX GET SOON; SET lock:c"),
                 xadd("fences", "*"),
-                ask("XADD fences; SET watched 1 PX 500000; EXISTS waiters watched"),
+                send("XADD fences; SET watched 1 PX 500000; EXISTS waiters watched"),
             ]
             .into_iter()
             .chain(delete("lock:a", "you"))
             .chain(delete("lock:a", "me"))
-            .chain([ask("DEL lock:b; CONFIG SET maxmemory 0; EXISTS lock:b lock:c")]),
+            .chain([send("DEL lock:b; CONFIG SET maxmemory 0; EXISTS lock:b lock:c")]),
         ),
     ]
 }
@@ -233,42 +233,42 @@ pub(super) fn connections() -> Vec<Case> {
         Case::new(
             "a new connection learns the server's version",
             [
-                ask("HELLO").compared(As::Fields(HELLO)),
-                ask("HELLO 2").compared(As::Fields(HELLO)),
-                ask("HELLO 2 x; HELLO x; PING; ECHO a; HELLO 9; AUTH secret; CLIENT SETNAME a"),
+                send("HELLO").compared(Compare::Fields(HELLO)),
+                send("HELLO 2").compared(Compare::Fields(HELLO)),
+                send("HELLO 2 x; HELLO x; PING; ECHO a; HELLO 9; AUTH secret; CLIENT SETNAME a"),
             ],
         ),
         Case::new(
             "each connection has its own database",
             [
-                ask("SELECT 1; SET a 1"),
+                send("SELECT 1; SET a 1"),
                 on(1, "GET a"),
                 on(1, "SELECT 1"),
                 on(1, "GET a"),
-                ask("SELECT 99; SELECT x; GET a"),
+                send("SELECT 99; SELECT x; GET a"),
             ],
         ),
         Case::new(
             "a master without replicas reports that",
             [
-                ask("ROLE; WAIT 0 100; WAIT 1 10; CONFIG GET maxmemory-policy"),
-                ask("INFO").compared(As::Fields(INFO)),
+                send("ROLE; WAIT 0 100; WAIT 1 10; CONFIG GET maxmemory-policy"),
+                send("INFO").compared(Compare::Fields(INFO)),
             ],
         ),
         Case::new(
             "a subscriber gets the messages in their order, until it unsubscribes",
             [
                 on(1, "SUBSCRIBE free other").replies(2),
-                ask("PUBLISH free 1"),
+                send("PUBLISH free 1"),
                 Message(1),
-                ask("PUBLISH nobody 1; PUBSUB NUMSUB free nobody; PUBLISH other 2"),
+                send("PUBLISH nobody 1; PUBSUB NUMSUB free nobody; PUBLISH other 2"),
                 Message(1),
                 on(1, "GET a"),
                 on(1, "UNSUBSCRIBE other"),
                 on(1, "UNSUBSCRIBE free"),
                 on(1, "UNSUBSCRIBE"),
                 on(1, "GET a"),
-                ask("PUBLISH free 1"),
+                send("PUBLISH free 1"),
             ],
         ),
     ]

@@ -1,7 +1,7 @@
 //! The scripts for locks with several holders, and for claims that want several locks.
 
 use super::Step::{Messages, UntilGone};
-use super::{As, Case, Step, ask, eval, on};
+use super::{Case, Compare, Step, eval, on, send};
 
 const FENCES: &str = "distributed-lock:fences";
 const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
@@ -16,7 +16,7 @@ const BOTH: [&str; 7] = [
 ];
 
 /// An exclusive claim.
-fn alone(token: &str) -> String {
+fn exclusive(token: &str) -> String {
     format!("{token} m\tf\t5")
 }
 
@@ -34,7 +34,7 @@ fn shared_since(token: &str, since: u64) -> String {
     format!("{token} m\tf\t{since}\tshared")
 }
 
-/// A claim that allows so many holders.
+/// A claim that allows this many holders.
 fn permits(token: &str, count: u64) -> String {
     format!("{token} m\tf\t{}\t{count}", time_of(token))
 }
@@ -82,12 +82,12 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
 }
 
 /// An exclusive request. A later grant has a ttl of 4 s.
-fn acquire_alone(token: &str) -> Step {
+fn acquire_exclusive(token: &str) -> Step {
     let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
     eval(
         "acquire",
         &KEYS,
-        &[&[&*alone(token), "8000", "1", "0", "0"], &position[..]].concat(),
+        &[&[&*exclusive(token), "8000", "1", "0", "0"], &position[..]].concat(),
     )
 }
 
@@ -95,13 +95,13 @@ fn release(claim: &str) -> Step {
     release_after(claim, "0")
 }
 
-/// The claim stays among the holders for so many ms.
+/// The claim stays among the holders for `remaining` ms.
 fn release_after(claim: &str, remaining: &str) -> Step {
     eval("release", &KEYS, &[claim, remaining, "free"])
 }
 
-fn release_alone(token: &str) -> Step {
-    eval("release", &KEYS, &[&alone(token), "0", "free"])
+fn release_exclusive(token: &str) -> Step {
+    eval("release", &KEYS, &[&exclusive(token), "0", "free"])
 }
 
 fn renew(claims: &[&str], ttls: &[&str]) -> Step {
@@ -115,12 +115,12 @@ fn inspect() -> Step {
 
 /// The holders, in any order, because requests of one millisecond have none.
 fn holders() -> Step {
-    ask("ZRANGE holders 0 -1").compared(As::AnyOrder)
+    send("ZRANGE holders 0 -1").compared(Compare::AnyOrder)
 }
 
 /// The queue, without the times until which its positions are valid.
 fn positions() -> Step {
-    ask("ZRANGE waiters 0 -1").compared(As::WithoutTimes)
+    send("ZRANGE waiters 0 -1").compared(Compare::WithoutTimes)
 }
 
 fn subscribe() -> Step {
@@ -129,7 +129,7 @@ fn subscribe() -> Step {
 
 /// Waits for 30 ms.
 fn pause() -> [Step; 2] {
-    [ask("SET timer x PX 30"), UntilGone("timer")]
+    [send("SET timer x PX 30"), UntilGone("timer")]
 }
 
 pub(super) fn cases() -> Vec<Case> {
@@ -146,7 +146,7 @@ pub(super) fn cases() -> Vec<Case> {
                     holders(),
                     release(&permits("a", 2)),
                     try_acquire(&permits("a", 2)),
-                    ask("PTTL lock:a"),
+                    send("PTTL lock:a"),
                 ]),
         ),
         Case::new(
@@ -156,7 +156,7 @@ pub(super) fn cases() -> Vec<Case> {
                 inspect(),
                 acquire(&shared_since("b", 7)),
                 acquire(&shared_since("c", 60)),
-                acquire_alone("x"),
+                acquire_exclusive("x"),
                 inspect(),
                 eval("inspect", &["lock:a", "waiters"], &["100"]),
                 eval("inspect", &["lock:a", "waiters", "holders"], &["9"]),
@@ -172,35 +172,35 @@ pub(super) fn cases() -> Vec<Case> {
                 acquire_for(&permits("b", 2), "1000"),
                 release_after(&permits("a", 2), "3000"),
                 Messages,
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 holders(),
                 // A permit is free when `b` ends.
                 try_acquire(&permits("c", 2)),
                 release_after(&permits("a", 2), "5000"),
                 Messages,
-                ask("PTTL lock:a; PTTL holders"),
+                send("PTTL lock:a; PTTL holders"),
                 release(&permits("a", 2)),
                 Messages,
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release_after(&permits("b", 2), "2000"),
                 Messages,
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
             ],
         ),
         Case::new(
             "a renewal never creates a key, and reports why it failed",
             [
                 renew(&[&shared("a")], &["5000"]),
-                ask("EXISTS lock:a holders"),
+                send("EXISTS lock:a holders"),
                 acquire(&shared("a")),
-                ask("DEL lock:a"),
+                send("DEL lock:a"),
                 renew(&[&shared("a")], &["5000"]),
-                ask("EXISTS lock:a"),
-                acquire_alone("x"),
+                send("EXISTS lock:a"),
+                acquire_exclusive("x"),
                 renew(&[&shared("a")], &["5000"]),
-                ask("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
+                send("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
                 renew(&[&shared("a")], &["5000"]),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -208,19 +208,19 @@ pub(super) fn cases() -> Vec<Case> {
             [
                 acquire(&shared("a")),
                 acquire(&shared("b")),
-                ask("DEL lock:a"),
+                send("DEL lock:a"),
                 acquire(&permits("c", 2)),
                 holders(),
                 renew(&[&shared("a"), &permits("c", 2)], &["5000", "5000"]),
                 release(&shared("b")),
                 holders(),
-                ask("DEL lock:a"),
-                acquire_alone("x"),
+                send("DEL lock:a"),
+                acquire_exclusive("x"),
                 release(&permits("c", 2)),
-                ask("EXISTS lock:a holders"),
+                send("EXISTS lock:a holders"),
                 inspect(),
                 acquire(&shared("d")),
-                release_alone("x"),
+                release_exclusive("x"),
                 acquire_again(&shared("d")),
                 holders(),
             ],
@@ -229,7 +229,7 @@ pub(super) fn cases() -> Vec<Case> {
             "a waiter that takes an expired lock notifies compatible waiters behind it",
             [
                 subscribe(),
-                ask("SET lock:a me PX 30"),
+                send("SET lock:a me PX 30"),
                 acquire(&permits("a", 2)),
                 acquire(&permits("b", 2)),
                 acquire(&permits("c", 2)),
@@ -252,7 +252,7 @@ pub(super) fn cases() -> Vec<Case> {
                 Messages,
                 release(&permits("b", 2)),
                 Messages,
-                ask("GET lock:a; EXISTS holders"),
+                send("GET lock:a; EXISTS holders"),
                 Messages,
             ],
         ),
@@ -266,27 +266,27 @@ pub(super) fn cases() -> Vec<Case> {
                 release(&permits("b", 2)),
                 Messages,
                 positions(),
-                ask("DEL lock:a"),
+                send("DEL lock:a"),
                 acquire(&permits("b", 2)),
                 release(&shared("c")),
                 Messages,
                 positions(),
                 release(&permits("b", 2)),
                 Messages,
-                ask("EXISTS lock:a waiters"),
+                send("EXISTS lock:a waiters"),
             ],
         ),
         Case::new(
             "a cancelled waiter leaves an exclusive lock unchanged",
             [
                 subscribe(),
-                acquire_alone("x"),
+                acquire_exclusive("x"),
                 acquire(&shared("a")),
                 acquire(&shared("b")),
                 release(&shared("a")),
                 release(&shared("a")),
                 positions(),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 Messages,
             ],
         ),
@@ -294,21 +294,21 @@ pub(super) fn cases() -> Vec<Case> {
             "a claim for two locks stays queued at each lock that has refused it",
             [
                 subscribe(),
-                ask("SET lock:b you PX 5000"),
-                acquire_both(&alone("a"), "1"),
-                ask("EXISTS lock:a waiters"),
-                ask("ZRANGE waiters:b 0 -1").compared(As::WithoutTimes),
-                ask("SET lock:a you PX 3000; DEL lock:b"),
-                acquire_both(&alone("a"), "2"),
+                send("SET lock:b you PX 5000"),
+                acquire_both(&exclusive("a"), "1"),
+                send("EXISTS lock:a waiters"),
+                send("ZRANGE waiters:b 0 -1").compared(Compare::WithoutTimes),
+                send("SET lock:a you PX 3000; DEL lock:b"),
+                acquire_both(&exclusive("a"), "2"),
                 Messages,
                 positions(),
-                ask("GET lock:b"),
+                send("GET lock:b"),
                 eval("release", &KEYS, &["you", "0", "free"]),
                 Messages,
-                ask("GET lock:a"),
-                acquire_alone("x"),
-                acquire_both(&alone("a"), "3"),
-                ask("MGET lock:a lock:b"),
+                send("GET lock:a"),
+                acquire_exclusive("x"),
+                acquire_both(&exclusive("a"), "3"),
+                send("MGET lock:a lock:b"),
                 positions(),
             ],
         ),
@@ -316,7 +316,7 @@ pub(super) fn cases() -> Vec<Case> {
             "a reader outside the queue passes a writer only if it has waited longer",
             [
                 acquire(&shared("a")),
-                acquire_alone("x"),
+                acquire_exclusive("x"),
                 request_after(&KEYS, &shared("b"), ["8000", "0", "1", "500"]),
                 request_after(&KEYS, &shared("c"), ["8000", "0", "1", "0"]),
                 positions(),
@@ -327,10 +327,10 @@ pub(super) fn cases() -> Vec<Case> {
             [
                 acquire(&shared("a")),
                 acquire_both(&shared("b"), "1"),
-                ask("MGET lock:a lock:b"),
+                send("MGET lock:a lock:b"),
                 holders(),
-                ask("ZRANGE holders:b 0 -1; PTTL holders:b"),
-                acquire_both(&alone("c"), "1"),
+                send("ZRANGE holders:b 0 -1; PTTL holders:b"),
+                acquire_both(&exclusive("c"), "1"),
                 acquire_both(&permits("d", 3), "1"),
             ],
         ),
@@ -339,66 +339,66 @@ pub(super) fn cases() -> Vec<Case> {
             [
                 acquire_for(&shared("a"), "5000"),
                 acquire_for(&shared("b"), "5000"),
-                ask("CONFIG SET maxmemory 1"),
-                acquire_both(&alone("x"), "1"),
+                send("CONFIG SET maxmemory 1"),
+                acquire_both(&exclusive("x"), "1"),
                 renew(&[&shared("a")], &["7000"]),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release_after(&shared("b"), "8000"),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release(&shared("b")),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release(&shared("a")),
-                ask("EXISTS lock:a holders"),
+                send("EXISTS lock:a holders"),
                 acquire(&shared("c")),
-                acquire_both(&alone("x"), "1"),
-                ask("CONFIG SET maxmemory 0; EXISTS lock:a lock:b holders waiters"),
+                acquire_both(&exclusive("x"), "1"),
+                send("CONFIG SET maxmemory 0; EXISTS lock:a lock:b holders waiters"),
             ],
         ),
         Case::new(
             "out of memory, a lock stays reserved for its first waiter",
             [
                 subscribe(),
-                acquire_alone("x"),
+                acquire_exclusive("x"),
                 acquire(&shared("a")),
-                ask("CONFIG SET maxmemory 1"),
-                release_alone("x"),
+                send("CONFIG SET maxmemory 1"),
+                release_exclusive("x"),
                 Messages,
                 positions(),
-                ask("GET lock:a; PTTL waiters"),
+                send("GET lock:a; PTTL waiters"),
                 acquire_again(&shared("a")),
-                ask("CONFIG SET maxmemory 0"),
+                send("CONFIG SET maxmemory 0"),
                 acquire_again(&shared("a")),
-                ask("CONFIG SET maxmemory 1"),
+                send("CONFIG SET maxmemory 1"),
                 acquire(&shared("b")),
-                ask("CONFIG SET maxmemory 0"),
+                send("CONFIG SET maxmemory 0"),
                 holders(),
             ],
         ),
         Case::new(
             "a lock of the wrong type is refused and unchanged",
             [
-                ask("RPUSH lock:b x"),
+                send("RPUSH lock:b x"),
                 acquire_both(&shared("a"), "1"),
-                ask("EXISTS lock:a holders; RPUSH lock:a x"),
+                send("EXISTS lock:a holders; RPUSH lock:a x"),
                 acquire(&shared("a")),
                 release(&shared("a")),
                 inspect(),
-                ask("LRANGE lock:a 0 -1"),
+                send("LRANGE lock:a 0 -1"),
             ],
         ),
         Case::new(
             "a holder set of the wrong type is replaced only while the lock is free",
             [
-                ask("SET holders x"),
+                send("SET holders x"),
                 acquire(&shared("a")),
                 holders(),
-                ask("SET holders x"),
+                send("SET holders x"),
                 acquire(&shared("b")),
                 release(&shared("a")),
                 renew(&[&shared("a")], &["5000"]),
                 inspect(),
-                acquire_alone("x"),
-                ask("GET holders"),
+                acquire_exclusive("x"),
+                send("GET holders"),
             ],
         ),
     ]

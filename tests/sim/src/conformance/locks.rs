@@ -1,6 +1,6 @@
 //! The scripts for locks without a wait queue, for Redlock votes, and for fencing tokens.
 
-use super::{As, Case, ask, eval, xadd};
+use super::{Case, Compare, eval, send, xadd};
 
 const LOCK: &str = "lock:a";
 const FENCES: &str = "distributed-lock:fences";
@@ -10,20 +10,20 @@ const LONGEST: &str = "distributed-lock:longest-ttl";
 pub(super) fn acquire() -> Vec<Case> {
     let acquire = |claim: &str, ttl: &str| eval("acquire_without_queue", &[LOCK, FENCES], &[claim, ttl, "1"]);
     let block =
-        |count: &str| eval("acquire_without_queue", &[LOCK, FENCES], &["me", "5000", count]).compared(As::Exact);
+        |count: &str| eval("acquire_without_queue", &[LOCK, FENCES], &["me", "5000", count]).compared(Compare::Exact);
     vec![
         Case::new(
             "a repeated acquire gets a new fencing token and the full ttl",
-            [acquire("me", "3000"), acquire("me", "9000"), ask("PTTL lock:a")],
+            [acquire("me", "3000"), acquire("me", "9000"), send("PTTL lock:a")],
         ),
         Case::new(
             "a stream of the wrong type leaves the lock unchanged",
             [
-                ask("RPUSH distributed-lock:fences x"),
+                send("RPUSH distributed-lock:fences x"),
                 acquire("me", "5000"),
-                ask("EXISTS lock:a; SET lock:a me PX 5000"),
+                send("EXISTS lock:a; SET lock:a me PX 5000"),
                 acquire("me", "9000"),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -32,28 +32,28 @@ pub(super) fn acquire() -> Vec<Case> {
                 xadd(FENCES, "4000000000000-996"),
                 block("3"),
                 block("1"),
-                xadd(FENCES, "*").compared(As::Exact),
+                xadd(FENCES, "*").compared(Compare::Exact),
                 block("1000"),
                 xadd(FENCES, "4000000000005-2999"),
                 block("2"),
-                xadd(FENCES, "*").compared(As::Exact),
+                xadd(FENCES, "*").compared(Compare::Exact),
             ],
         ),
         Case::new(
             "out of memory, another caller learns the holder, and a repeated acquire fails",
             [
                 acquire("me", "5000"),
-                ask("CONFIG SET maxmemory 1"),
+                send("CONFIG SET maxmemory 1"),
                 acquire("you", "5000"),
                 acquire("me", "5000"),
-                ask("CONFIG SET maxmemory 0; GET lock:a"),
+                send("CONFIG SET maxmemory 0; GET lock:a"),
             ],
         ),
         Case::new(
             "an acquire without a stream returns no fencing token",
             [
                 eval("acquire_without_queue", &[LOCK], &["me", "5000", "1"]),
-                ask("EXISTS distributed-lock:fences; GET lock:a"),
+                send("EXISTS distributed-lock:fences; GET lock:a"),
             ],
         ),
     ]
@@ -63,20 +63,20 @@ pub(super) fn votes() -> Vec<Case> {
     let vote =
         |claim: &str, ttl: &str, fence: &str| eval("acquire_vote", &[LOCK, COUNTER, LONGEST], &[claim, ttl, fence]);
     // The reply contains the server's time.
-    let acquire = |claim: &str, ttl: &str| vote(claim, ttl, "1").compared(As::Shape);
-    let propose = |fence: &str| vote("me", "5000", fence).compared(As::Shape);
+    let acquire = |claim: &str, ttl: &str| vote(claim, ttl, "1").compared(Compare::Shape);
+    let propose = |fence: &str| vote("me", "5000", fence).compared(Compare::Shape);
     vec![
         Case::new(
             "the stored longest ttl never decreases",
             [
                 acquire("me", "3000"),
-                ask("GET distributed-lock:longest-ttl"),
+                send("GET distributed-lock:longest-ttl"),
                 acquire("me", "2000"),
-                ask("GET distributed-lock:longest-ttl"),
+                send("GET distributed-lock:longest-ttl"),
                 acquire("me", "10000"),
-                ask("GET distributed-lock:longest-ttl; PTTL distributed-lock:longest-ttl"),
+                send("GET distributed-lock:longest-ttl; PTTL distributed-lock:longest-ttl"),
                 vote("you", "20000", "1"),
-                ask("GET distributed-lock:longest-ttl"),
+                send("GET distributed-lock:longest-ttl"),
             ],
         ),
         Case::new(
@@ -84,48 +84,48 @@ pub(super) fn votes() -> Vec<Case> {
             [
                 acquire("me", "3000"),
                 acquire("me", "9000"),
-                ask("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
+                send("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
                 vote("me", "3000", "1"),
-                ask("CONFIG SET maxmemory 1; DEL lock:a"),
+                send("CONFIG SET maxmemory 1; DEL lock:a"),
                 vote("me", "3000", "1"),
-                ask("CONFIG SET maxmemory 0; EXISTS lock:a"),
+                send("CONFIG SET maxmemory 0; EXISTS lock:a"),
             ],
         ),
         Case::new(
             "a counter or longest ttl of the wrong type leaves the lock unchanged",
             [
-                ask("RPUSH distributed-lock:longest-ttl x"),
+                send("RPUSH distributed-lock:longest-ttl x"),
                 vote("me", "3000", "1"),
-                ask("EXISTS lock:a distributed-lock:fence; DEL distributed-lock:longest-ttl"),
-                ask("RPUSH distributed-lock:fence x"),
+                send("EXISTS lock:a distributed-lock:fence; DEL distributed-lock:longest-ttl"),
+                send("RPUSH distributed-lock:fence x"),
                 vote("me", "3000", "1"),
-                ask("EXISTS lock:a distributed-lock:longest-ttl; SET lock:a me PX 9000"),
+                send("EXISTS lock:a distributed-lock:longest-ttl; SET lock:a me PX 9000"),
                 vote("me", "3000", "1"),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
             ],
         ),
         Case::new(
             "a proposal counts if it is above the counter",
             [
-                ask("SET distributed-lock:fence 1700000000000000"),
+                send("SET distributed-lock:fence 1700000000000000"),
                 propose("1700000000000000"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
                 propose("1700000000000001"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
                 propose("1699999999999999"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
             ],
         ),
         Case::new(
             "a proposal ahead of the clock counts only up to 1000 above the counter",
             [
-                ask("SET distributed-lock:fence 1700000000000000"),
+                send("SET distributed-lock:fence 1700000000000000"),
                 propose("4000000000000000"),
-                ask("GET distributed-lock:fence; SET distributed-lock:fence 4000000000000000"),
+                send("GET distributed-lock:fence; SET distributed-lock:fence 4000000000000000"),
                 propose("4000000000001001"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
                 propose("4000000000001000"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
             ],
         ),
     ]
@@ -140,57 +140,61 @@ pub(super) fn others() -> Vec<Case> {
         Case::new(
             "a renewal extends its own locks, and reports why it skipped the others",
             [
-                ask("SET a me PX 1000; SET b you PX 2000; RPUSH c x; SET e me"),
+                send("SET a me PX 1000; SET b you PX 2000; RPUSH c x; SET e me"),
                 eval(
                     "renew",
                     &["a", "b", "c", "d", "e"],
                     &["me", "me", "me", "me", "me", "5000", "5000", "5000", "5000", "6000"],
                 ),
-                ask("PTTL a; PTTL b; PTTL c; PTTL d; PTTL e"),
+                send("PTTL a; PTTL b; PTTL c; PTTL d; PTTL e"),
             ],
         ),
         Case::new(
             "a renewal accepts one ttl for all locks",
             [
-                ask("SET a me PX 1000; SET b you PX 2000"),
+                send("SET a me PX 1000; SET b you PX 2000"),
                 eval("renew", &["a", "b", "c"], &["me", "you", "me", "5000"]),
-                ask("PTTL a; PTTL b"),
+                send("PTTL a; PTTL b"),
             ],
         ),
         Case::new(
             "a release leaves another holder's lock unchanged",
             [
-                ask("SET lock:a you PX 5000"),
+                send("SET lock:a you PX 5000"),
                 release("me", "0", "free"),
                 release("me", "100", "free"),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
             ],
         ),
         Case::new(
             "a release can keep the lock for a time, which a later release can change",
             [
-                ask("SET lock:a me PX 9000"),
+                send("SET lock:a me PX 9000"),
                 release("me", "5000", ""),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release("me", "3000", ""),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release("me", "0", ""),
-                ask("EXISTS lock:a"),
+                send("EXISTS lock:a"),
             ],
         ),
         Case::new(
             "a release leaves a key of the wrong type unchanged",
-            [ask("RPUSH lock:a x"), release("me", "0", "free"), ask("EXISTS lock:a")],
+            [
+                send("RPUSH lock:a x"),
+                release("me", "0", "free"),
+                send("EXISTS lock:a"),
+            ],
         ),
         Case::new(
             "an inspection returns the value and the ttl, or nil",
             [
                 inspect(),
-                ask("SET lock:a me PX 5000"),
+                send("SET lock:a me PX 5000"),
                 inspect(),
-                ask("SET lock:a me"),
+                send("SET lock:a me"),
                 inspect(),
-                ask("DEL lock:a; RPUSH lock:a x"),
+                send("DEL lock:a; RPUSH lock:a x"),
                 inspect(),
             ],
         ),
@@ -207,26 +211,26 @@ pub(super) fn results() -> Vec<Case> {
             "only the holder can cache a result, which releases the lock",
             [
                 remember("me", "1", "5000"),
-                ask("SET lock:a you PX 5000"),
+                send("SET lock:a you PX 5000"),
                 remember("me", "1", "5000"),
-                ask("EXISTS result"),
+                send("EXISTS result"),
                 remember("you", "1", "5000"),
-                ask("GET result; PTTL result; EXISTS lock:a"),
+                send("GET result; PTTL result; EXISTS lock:a"),
                 remember("you", "1", "5000"),
                 remember("you", "2", "9000"),
-                ask("GET result; RPUSH lock:a you"),
+                send("GET result; RPUSH lock:a you"),
                 remember("you", "3", "5000"),
-                ask("GET result"),
+                send("GET result"),
             ],
         ),
         Case::new(
             "no result is cached without memory or with an invalid ttl",
             [
-                ask("SET lock:a me PX 5000"),
+                send("SET lock:a me PX 5000"),
                 remember("me", "1", "0"),
-                ask("CONFIG SET maxmemory 1"),
+                send("CONFIG SET maxmemory 1"),
                 remember("me", "1", "5000"),
-                ask("CONFIG SET maxmemory 0; EXISTS result"),
+                send("CONFIG SET maxmemory 0; EXISTS result"),
             ],
         ),
     ]
@@ -242,21 +246,21 @@ pub(super) fn fences() -> Vec<Case> {
         Case::new(
             "out of memory, no fencing token is issued",
             [
-                ask("CONFIG SET maxmemory 1"),
+                send("CONFIG SET maxmemory 1"),
                 next(),
-                ask("CONFIG SET maxmemory 0; EXISTS distributed-lock:fences"),
+                send("CONFIG SET maxmemory 0; EXISTS distributed-lock:fences"),
             ],
         ),
         Case::new(
             "a raised stream continues above that id, and never goes back",
             [
                 raise_stream("4000000000000-5"),
-                next().compared(As::Exact),
+                next().compared(Compare::Exact),
                 raise_stream("4000000000000-6"),
                 raise_stream("3000000000000-0"),
-                next().compared(As::Exact),
+                next().compared(Compare::Exact),
                 raise_stream("nonsense"),
-                ask("DEL distributed-lock:fences; SET distributed-lock:fences x"),
+                send("DEL distributed-lock:fences; SET distributed-lock:fences x"),
                 raise_stream("4000000000000-5"),
             ],
         ),
@@ -264,23 +268,23 @@ pub(super) fn fences() -> Vec<Case> {
             "a raise for a claim counts only while the claim holds the lock",
             [
                 raise_for("me", "1000"),
-                ask("EXISTS distributed-lock:fence; SET lock:a you"),
+                send("EXISTS distributed-lock:fence; SET lock:a you"),
                 raise_for("me", "1000"),
-                ask("EXISTS distributed-lock:fence; SET lock:a me"),
+                send("EXISTS distributed-lock:fence; SET lock:a me"),
                 raise_for("me", "1000"),
                 raise_for("me", "1000"),
-                ask("GET distributed-lock:fence; DEL lock:a; RPUSH lock:a me"),
+                send("GET distributed-lock:fence; DEL lock:a; RPUSH lock:a me"),
                 raise_for("me", "2000"),
-                ask("GET distributed-lock:fence"),
+                send("GET distributed-lock:fence"),
             ],
         ),
         Case::new(
             "out of memory, only a raise that changes nothing succeeds",
             [
-                ask("SET distributed-lock:fence 4000000000000000; CONFIG SET maxmemory 1"),
+                send("SET distributed-lock:fence 4000000000000000; CONFIG SET maxmemory 1"),
                 raise("4000000000000001"),
                 raise("3000000000000000"),
-                ask("GET distributed-lock:fence; CONFIG SET maxmemory 0"),
+                send("GET distributed-lock:fence; CONFIG SET maxmemory 0"),
             ],
         ),
     ]

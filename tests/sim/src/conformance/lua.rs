@@ -3,7 +3,7 @@
 use redis::Script;
 
 use super::Step::Message;
-use super::{Case, Step, ask, call, on};
+use super::{Case, Step, call, on, send};
 
 fn lua(source: &str) -> Step {
     call("EVAL", source, &["a", "b"], &["7", ""])
@@ -59,17 +59,17 @@ pub(super) fn binding() -> Vec<Case> {
         Case::new(
             "redis.pcall returns an error, and redis.call ends the script without undoing its writes",
             [
-                ask("RPUSH a x"),
+                send("RPUSH a x"),
                 lua("return redis.pcall('GET', 'a')"),
                 lua("local reply = redis.pcall('GET', 'a') return {#reply, reply.err}"),
                 lua("return {pcall(redis.call, 'GET', 'a')}"),
                 lua("redis.call('SET', 'b', 1) redis.call('GET', 'a') redis.call('SET', 'b', 2)"),
-                ask("GET b"),
+                send("GET b"),
             ],
         ),
         Case::new(
             "out of memory, a script may write after a write command that needs none",
-            [ask("CONFIG SET maxmemory 1"), lua("return redis.call('SET', 'a', 1)")]
+            [send("CONFIG SET maxmemory 1"), lua("return redis.call('SET', 'a', 1)")]
                 .into_iter()
                 .chain(
                     [
@@ -83,7 +83,7 @@ pub(super) fn binding() -> Vec<Case> {
                     ]
                     .map(|first| lua(&format!("redis.pcall({first}) return redis.pcall('SET', 'a', 1)"))),
                 )
-                .chain([ask("CONFIG SET maxmemory 0")]),
+                .chain([send("CONFIG SET maxmemory 0")]),
         ),
         Case::new(
             "a script publishes messages in their order",
@@ -96,11 +96,11 @@ pub(super) fn binding() -> Vec<Case> {
         ),
         Case::new(
             "the server knows a script's hash after it got the source, until SCRIPT FLUSH",
-            [by_hash(), lua("return 1"), by_hash(), ask("SCRIPT FLUSH"), by_hash()],
+            [by_hash(), lua("return 1"), by_hash(), send("SCRIPT FLUSH"), by_hash()],
         ),
         Case::new(
             "a script cannot have more keys than arguments",
-            [ask("EVAL return 2 a")],
+            [send("EVAL return 2 a")],
         ),
     ]
 }

@@ -38,7 +38,7 @@ pub struct Case {
 
 enum Step {
     /// Sends a command over a connection, and reads this number of replies.
-    Ask(usize, Vec<Vec<u8>>, usize, As),
+    Send(usize, Vec<Vec<u8>>, usize, Compare),
     /// Sends commands over the first connection, one after the other.
     Sequence(Vec<Step>),
     /// Reads a message of a subscription from a connection.
@@ -51,7 +51,7 @@ enum Step {
 
 /// How a reply is compared.
 #[derive(Clone, Copy)]
-enum As {
+enum Compare {
     /// Fencing tokens and the ids of streams, which depend on the time, must have the same order.
     /// All else must be equal.
     Ordered,
@@ -117,7 +117,7 @@ impl Case {
         });
         for step in steps {
             match step {
-                Step::Ask(connection, command, replies, compared) => {
+                Step::Send(connection, command, replies, compared) => {
                     target.send(*connection, &resp::command(command));
                     for _ in 0..*replies {
                         let reply = transcript.read(target, *connection);
@@ -127,7 +127,7 @@ impl Case {
                 Step::Sequence(_) => unreachable!("sequences are not nested"),
                 Step::Message(connection) => {
                     let message = transcript.read(target, *connection);
-                    transcript.add(&[b"a message".to_vec()], &message, As::Ordered);
+                    transcript.add(&[b"a message".to_vec()], &message, Compare::Ordered);
                 }
                 Step::Messages => {
                     target.send(0, &resp::command(&["PUBLISH", "free", "last"]));
@@ -136,7 +136,7 @@ impl Case {
                     loop {
                         match transcript.read(target, 1) {
                             transcript::Read::Array(parts) if parts.last() == Some(&last) => break,
-                            message => transcript.add(&[b"a message".to_vec()], &message, As::Ordered),
+                            message => transcript.add(&[b"a message".to_vec()], &message, Compare::Ordered),
                         }
                     }
                 }
@@ -160,9 +160,9 @@ impl Case {
 }
 
 /// Commands over the first connection, with `; ` between them.
-fn ask(commands: &str) -> Step {
+fn send(commands: &str) -> Step {
     match commands.contains("; ") {
-        true => Step::Sequence(commands.split("; ").map(ask).collect()),
+        true => Step::Sequence(commands.split("; ").map(send).collect()),
         false => on(0, commands),
     }
 }
@@ -170,7 +170,7 @@ fn ask(commands: &str) -> Step {
 /// A command whose arguments may contain spaces.
 fn words(words: &[&str]) -> Step {
     let words = words.iter().map(|word| word.as_bytes().to_vec()).collect();
-    Step::Ask(0, words, 1, As::Ordered)
+    Step::Send(0, words, 1, Compare::Ordered)
 }
 
 /// Adds an entry with this id to a stream, as an acquire by plain commands does with `*`.
@@ -181,31 +181,31 @@ fn xadd(stream: &str, id: &str) -> Step {
 /// A command over this connection.
 fn on(connection: usize, words: &str) -> Step {
     let words = words.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-    Step::Ask(connection, words, 1, As::Ordered)
+    Step::Send(connection, words, 1, Compare::Ordered)
 }
 
 impl Step {
-    fn compared(self, compared: As) -> Self {
+    fn compared(self, compared: Compare) -> Self {
         match self {
-            Self::Ask(connection, command, replies, _) => Self::Ask(connection, command, replies, compared),
+            Self::Send(connection, command, replies, _) => Self::Send(connection, command, replies, compared),
             other => other,
         }
     }
 
     fn over(self, connection: usize) -> Self {
         match self {
-            Self::Ask(_, command, replies, compared) => Self::Ask(connection, command, replies, compared),
+            Self::Send(_, command, replies, compared) => Self::Send(connection, command, replies, compared),
             other => other,
         }
     }
 
     fn about(self, number: i64) -> Self {
-        self.compared(As::About(number))
+        self.compared(Compare::About(number))
     }
 
     fn replies(self, count: usize) -> Self {
         match self {
-            Self::Ask(connection, command, _, compared) => Self::Ask(connection, command, count, compared),
+            Self::Send(connection, command, _, compared) => Self::Send(connection, command, count, compared),
             other => other,
         }
     }
@@ -239,5 +239,10 @@ fn call(command: &str, which: &str, keys: &[&str], args: &[&str]) -> Step {
     let count = keys.len().to_string();
     let words = [command, which, &count].into_iter();
     let words = words.chain(keys.iter().copied()).chain(args.iter().copied());
-    Step::Ask(0, words.map(|word| word.as_bytes().to_vec()).collect(), 1, As::Ordered)
+    Step::Send(
+        0,
+        words.map(|word| word.as_bytes().to_vec()).collect(),
+        1,
+        Compare::Ordered,
+    )
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{As, Target};
+use super::{Compare, Target};
 
 /// A reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Transcript {
         }
     }
 
-    pub(super) fn add(&mut self, command: &[Vec<u8>], reply: &Read, compared: As) {
+    pub(super) fn add(&mut self, command: &[Vec<u8>], reply: &Read, compared: Compare) {
         let first_lines = command
             .iter()
             .filter_map(|word| word.split(|byte| *byte == b'\n').next());
@@ -67,16 +67,16 @@ impl Transcript {
         self.lines.into_iter().map(replace).collect()
     }
 
-    fn show(&mut self, reply: &Read, compared: As) -> String {
+    fn show(&mut self, reply: &Read, compared: Compare) -> String {
         match (reply, compared) {
             (Read::Line(line), _) => without_version(line),
             // A negative one means that there is no key, or no time to live.
-            (Read::Int(number), As::About(most)) if ((most - MAX_DELAY).max(0)..=most).contains(number) => {
+            (Read::Int(number), Compare::About(most)) if ((most - MAX_DELAY).max(0)..=most).contains(number) => {
                 format!("about {most}")
             }
             (Read::Int(number), _) => self.show_number(*number, compared),
-            (Read::Text(_), As::Shape) => "a text".to_owned(),
-            (Read::Text(text), As::WithoutTimes) => {
+            (Read::Text(_), Compare::Shape) => "a text".to_owned(),
+            (Read::Text(text), Compare::WithoutTimes) => {
                 let text = String::from_utf8_lossy(text);
                 let is_time = |word: &str| {
                     word.parse()
@@ -87,24 +87,24 @@ impl Transcript {
                     .map(|word| if is_time(word) { "…" } else { word });
                 format!("\"{}\"", words.collect::<Vec<_>>().join(" "))
             }
-            (Read::Text(text), As::Fields(names)) => {
+            (Read::Text(text), Compare::Fields(names)) => {
                 let text = String::from_utf8_lossy(text);
                 let fields = text.split("\r\n").filter_map(|line| line.split_once(':'));
                 show_fields(&fields.collect(), names)
             }
             (Read::Text(text), _) => {
                 let text = String::from_utf8_lossy(text);
-                // A fencing token is alone, or the first word of a message.
+                // A fencing token is exclusive, or the first word of a message.
                 let (first, rest) = text.split_at(text.find(' ').unwrap_or(text.len()));
                 match fence(first) {
-                    Some(fence) if !matches!(compared, As::Exact) => {
+                    Some(fence) if !matches!(compared, Compare::Exact) => {
                         format!("\"{}{rest}\"", self.show_number(fence, compared))
                     }
                     _ => format!("\"{text}\""),
                 }
             }
             (Read::Nil, _) => "nothing".to_owned(),
-            (Read::Array(parts), As::Fields(names)) => {
+            (Read::Array(parts), Compare::Fields(names)) => {
                 let parts: Vec<_> = parts.iter().map(plain).collect();
                 let fields = parts
                     .chunks(2)
@@ -113,7 +113,7 @@ impl Transcript {
             }
             (Read::Array(parts), _) => {
                 let mut parts: Vec<_> = parts.iter().map(|part| self.show(part, compared)).collect();
-                if matches!(compared, As::AnyOrder) {
+                if matches!(compared, Compare::AnyOrder) {
                     parts.sort_unstable();
                 }
                 format!("[{}]", parts.join(", "))
@@ -121,8 +121,8 @@ impl Transcript {
         }
     }
 
-    fn show_number(&mut self, number: i64, compared: As) -> String {
-        if number > MIN_FENCE && !matches!(compared, As::Exact) {
+    fn show_number(&mut self, number: i64, compared: Compare) -> String {
+        if number > MIN_FENCE && !matches!(compared, Compare::Exact) {
             self.fences.insert(number);
         }
         number.to_string()

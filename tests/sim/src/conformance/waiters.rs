@@ -1,7 +1,7 @@
 //! The scripts that use the queue of waiters.
 
 use super::Step::{Message, Messages, UntilGone};
-use super::{As, Case, Step, ask, eval, on, words};
+use super::{Case, Compare, Step, eval, on, send, words};
 
 const FENCES: &str = "distributed-lock:fences";
 const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
@@ -34,12 +34,12 @@ fn release(claim: &str) -> Step {
 const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
 fn hold() -> Step {
-    ask("SET lock:a me PX 5000")
+    send("SET lock:a me PX 5000")
 }
 
 /// The queue, without the times until which its positions are valid.
 fn positions() -> Step {
-    ask("ZRANGE waiters 0 -1").compared(As::WithoutTimes)
+    send("ZRANGE waiters 0 -1").compared(Compare::WithoutTimes)
 }
 
 fn subscribe() -> Step {
@@ -55,9 +55,9 @@ pub(super) fn cases() -> Vec<Case> {
                 hold(),
                 acquire_with("a", "1", "60000"),
                 acquire_with("b", "1", "100"),
-                ask("PTTL waiters"),
+                send("PTTL waiters"),
                 acquire_with("c", "1", "200000"),
-                ask("PTTL waiters"),
+                send("PTTL waiters"),
             ],
         ),
         Case::new(
@@ -67,13 +67,13 @@ pub(super) fn cases() -> Vec<Case> {
                 acquire_with("a", "1", "20"),
                 acquire_with("b", "1", "20"),
                 acquire("c"),
-                ask("SET timer x PX 30"),
+                send("SET timer x PX 30"),
                 UntilGone("timer"),
                 acquire("b"),
                 positions(),
-                ask("DEL lock:a"),
+                send("DEL lock:a"),
                 acquire("d"),
-                ask("GET lock:a"),
+                send("GET lock:a"),
                 positions(),
             ],
         ),
@@ -84,10 +84,10 @@ pub(super) fn cases() -> Vec<Case> {
                 acquire_with("a", "1", "20"),
                 acquire("b one"),
                 acquire("c one"),
-                ask("SET timer x PX 30"),
+                send("SET timer x PX 30"),
                 UntilGone("timer"),
                 eval("inspect", &["lock:a", "waiters"], &["1"]),
-                ask("DEL waiters; SET waiters x"),
+                send("DEL waiters; SET waiters x"),
                 eval("inspect", &["lock:a", "waiters"], &["100"]),
             ],
         ),
@@ -97,14 +97,14 @@ pub(super) fn cases() -> Vec<Case> {
                 words(&["SET", "lock:a", OURS, "PX", "5000"]),
                 acquire("a"),
                 acquire("b"),
-                ask("GET lock:a; PTTL lock:a; SET other x"),
+                send("GET lock:a; PTTL lock:a; SET other x"),
                 eval("delete_if_equal", &["lock:a", "other"], &[OURS, "x"]),
                 eval("renew", &["lock:a"], &[OURS, "7000"]),
                 eval("acquire_without_queue", &["lock:a", FENCES], &[OURS, "6000", "1"]),
-                ask("GET lock:a"),
+                send("GET lock:a"),
                 release(OURS),
                 acquire("b"),
-                ask("GET lock:a"),
+                send("GET lock:a"),
             ],
         ),
         Case::new(
@@ -116,15 +116,15 @@ pub(super) fn cases() -> Vec<Case> {
                 acquire("b"),
                 with_gaps("me"),
                 Messages,
-                ask("PTTL gap; SET gap 1"),
+                send("PTTL gap; SET gap 1"),
                 with_gaps("a"),
                 Messages,
                 acquire("c"),
-                ask("EXISTS lock:a; SET timer x PX 111"),
+                send("EXISTS lock:a; SET timer x PX 111"),
                 UntilGone("timer"),
                 acquire("b"),
                 with_gaps("b"),
-                ask("GET lock:a"),
+                send("GET lock:a"),
             ],
         ),
         Case::new(
@@ -138,7 +138,7 @@ pub(super) fn cases() -> Vec<Case> {
                 enter("4", "me\n9999999999999 4000 1 1 1 a:granted:1"),
                 release("me"),
                 Messages,
-                ask("EXISTS lock:a waiters"),
+                send("EXISTS lock:a waiters"),
             ],
         ),
         Case::new(
@@ -169,7 +169,7 @@ pub(super) fn cases() -> Vec<Case> {
                 acquire("c"),
                 release("a"),
                 Messages,
-                ask("GET lock:a"),
+                send("GET lock:a"),
                 acquire("c"),
                 acquire("b"),
             ],
@@ -183,7 +183,7 @@ pub(super) fn cases() -> Vec<Case> {
                 enter("1", "a b\tc\n9999999999999 4000 1 1 1 my app:granted:1"),
                 release("me"),
                 Message(2),
-                ask("GET lock:a"),
+                send("GET lock:a"),
             ],
         ),
         Case::new(
@@ -192,31 +192,31 @@ pub(super) fn cases() -> Vec<Case> {
                 subscribe(),
                 hold(),
                 acquire("a"),
-                ask("CONFIG SET maxmemory 1"),
+                send("CONFIG SET maxmemory 1"),
                 acquire("b"),
                 positions(),
                 release("me"),
                 Messages,
-                ask("GET lock:a"),
+                send("GET lock:a"),
                 acquire("a"),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release("a"),
                 Messages,
                 acquire("b"),
-                ask("CONFIG SET maxmemory 0; EXISTS lock:a waiters"),
+                send("CONFIG SET maxmemory 0; EXISTS lock:a waiters"),
             ],
         ),
         Case::new(
             "a wait queue of the wrong type counts as empty",
             [
-                ask("SET waiters x"),
+                send("SET waiters x"),
                 acquire("me"),
                 acquire("a"),
                 eval("release", &KEYS, &["me", "3000", "free"]),
-                ask("PTTL lock:a"),
+                send("PTTL lock:a"),
                 release("a"),
                 release("me"),
-                ask("EXISTS lock:a; GET waiters; PTTL waiters"),
+                send("EXISTS lock:a; GET waiters; PTTL waiters"),
                 acquire("a"),
             ],
         ),

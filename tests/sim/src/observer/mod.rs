@@ -1,7 +1,7 @@
 //! Observes all leases and servers at the true time, and checks the invariants.
 
 mod allowance;
-mod judge;
+mod invariants;
 mod mode;
 mod requests;
 mod tally;
@@ -58,7 +58,7 @@ pub struct Observer {
 #[derive(Default)]
 struct Resource {
     /// The highest fencing token of an exclusive holder.
-    alone: u64,
+    exclusive: u64,
     /// The highest fencing token of a reader or a permit holder. These have no order among
     /// themselves.
     shared: u64,
@@ -76,7 +76,7 @@ struct Hold {
     /// The claim that the servers have stored for it.
     value: Option<Vec<u8>>,
     /// The time at which the acquire began.
-    asked: Duration,
+    requested: Duration,
     /// The time at which the process got the lease.
     granted: Duration,
     /// The lease is valid at least until this time.
@@ -109,7 +109,7 @@ impl Hold {
 }
 
 impl Observer {
-    /// An observer of a run with so many servers.
+    /// An observer of a run with this many servers.
     pub fn new(servers: usize, beyond: bool, printed: bool) -> Self {
         Self {
             trace: Trace::new(printed),
@@ -161,8 +161,8 @@ impl Observer {
         self.shutdowns.insert(machine, at);
     }
 
-    /// A machine got a lease. `asked`: the time at which the acquire began.
-    pub fn granted(&mut self, machine: usize, lease: &Lease, mode: Mode, asked: Duration, at: Duration) -> HoldId {
+    /// A machine got a lease. `requested`: the time at which the acquire began.
+    pub fn granted(&mut self, machine: usize, lease: &Lease, mode: Mode, requested: Duration, at: Duration) -> HoldId {
         let keys: Vec<_> = lease.keys().iter().map(Key::to_string).collect();
         let fence = lease.fence().get();
         let remaining = lease.remaining();
@@ -182,7 +182,7 @@ impl Observer {
         let granted = value
             .as_ref()
             .and_then(|claim| locks.iter().filter_map(|lock| self.votes.last(lock, claim)).min());
-        let asked = granted.map_or(asked, |granted| asked.min(granted));
+        let requested = granted.map_or(requested, |granted| requested.min(granted));
         let hold = Hold {
             machine,
             keys,
@@ -190,14 +190,14 @@ impl Observer {
             fence,
             lease: Some(lease.clone()),
             value,
-            asked,
+            requested,
             granted: at,
             valid_until: at + remaining,
             ended: None,
             lost: None,
             is_counted: false,
         };
-        self.judge_grant(&hold, at);
+        self.check_grant(&hold, at);
         self.holds.push(hold);
         id
     }
@@ -251,25 +251,25 @@ impl Observer {
 
     /// A body writes to the resource. Returns whether its fencing token was accepted. `checked`
     /// tells that the body has just found its lease valid.
-    pub fn write(&mut self, id: HoldId, believes: bool, at: Duration) -> bool {
+    pub fn write(&mut self, id: HoldId, checked: bool, at: Duration) -> bool {
         let (fence, mode) = (self.holds[id].fence, self.holds[id].mode);
         for key in self.holds[id].keys.clone() {
             let resource = self.resources.entry(key).or_default();
             let highest = match mode {
-                Mode::Alone => resource.alone.max(resource.shared),
-                Mode::Shared | Mode::Permits(_) => resource.alone,
+                Mode::Exclusive => resource.exclusive.max(resource.shared),
+                Mode::Shared | Mode::Permits(_) => resource.exclusive,
             };
             if fence < highest {
                 self.tally.refused += 1;
                 let text = format!("hold {id} writes with fence {fence}, after {highest} has written");
                 self.trace.add(at, &text);
-                if believes {
+                if checked {
                     self.fault(at, &[id], "a valid lease's write was refused", &text);
                 }
                 return false;
             }
             match mode {
-                Mode::Alone => resource.alone = fence,
+                Mode::Exclusive => resource.exclusive = fence,
                 Mode::Shared | Mode::Permits(_) => resource.shared = resource.shared.max(fence),
             }
         }
@@ -285,8 +285,10 @@ impl Observer {
 
     /// Records a violation, unless clock drift or data loss excuse it.
     fn fault(&mut self, at: Duration, holds: &[HoldId], what: &str, text: &str) {
-        let spans = holds.iter().map(|id| (self.holds[*id].asked, self.holds[*id].granted));
-        let from = spans.clone().map(|(asked, _)| asked).min().unwrap_or(at);
+        let spans = holds
+            .iter()
+            .map(|id| (self.holds[*id].requested, self.holds[*id].granted));
+        let from = spans.clone().map(|(requested, _)| requested).min().unwrap_or(at);
         if self.allowance.covers(from, at) {
             // Once for a hold or a pair of them, no matter how long it lasts.
             if self.excused.insert((what.to_owned(), holds.to_vec())) {

@@ -4,10 +4,10 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// No other holder.
-    Alone,
+    Exclusive,
     /// All others with this mode.
     Shared,
-    /// Others with permits, if there are at most so many holders when this one joins them.
+    /// Others with permits, if there are at most this many holders when this one joins them.
     Permits(u32),
 }
 

@@ -10,105 +10,111 @@ use crate::server::layout::{
     FENCE_COUNTER, identity, is_claim, is_lock, is_shared, is_wait_queue, lock_of_holders, mentions,
 };
 use crate::server::resp::Reply;
-use crate::server::{Done, Holder, StreamId, Write};
+use crate::server::{Execution, Holder, StreamId, Write};
 
 impl Observer {
     /// A server has executed a command or a script. `name`: the server's name.
-    pub fn executed(&mut self, server: usize, name: &str, done: &Done) {
-        self.trace_request(name, done);
-        for defect in &done.defects {
-            self.violation(done.at, &format!("{name} cannot execute {defect}"));
+    pub fn executed(&mut self, server: usize, name: &str, execution: &Execution) {
+        self.trace_request(name, execution);
+        for defect in &execution.defects {
+            self.violation(execution.at, &format!("{name} cannot execute {defect}"));
         }
-        self.judge_other_holders(name, done);
-        self.note_releases(server, done);
-        self.note_waiters(done);
-        self.note_grants(server, name, done);
+        self.check_other_holders(name, execution);
+        self.note_releases(server, execution);
+        self.note_waiters(execution);
+        self.note_grants(server, name, execution);
     }
 
     /// A request must not end, shorten or extend the hold of a claim whose token it does not have.
-    fn judge_other_holders(&mut self, name: &str, done: &Done) {
-        for old in &done.before {
-            if !done.after.contains(old) && !done.names(&old.claim) {
-                let verb = if holds(&done.after, &old.lock, &old.claim) {
+    fn check_other_holders(&mut self, name: &str, execution: &Execution) {
+        for old in &execution.before {
+            if !execution.after.contains(old) && !execution.names(&old.claim) {
+                let verb = if holds(&execution.after, &old.lock, &old.claim) {
                     "changed"
                 } else {
                     "ended"
                 };
                 let lock = String::from_utf8_lossy(&old.lock);
                 self.violation(
-                    done.at,
+                    execution.at,
                     &format!("{name}: a request has {verb} the hold of another claim on `{lock}`"),
                 );
             }
         }
     }
 
-    fn note_releases(&mut self, server: usize, done: &Done) {
-        if !done.is_release() {
+    fn note_releases(&mut self, server: usize, execution: &Execution) {
+        if !execution.is_release() {
             return;
         }
         // The claim that follows this word joins the wait queue.
-        let arguments = done.arguments.iter().take_while(|word| *word != b"successor");
-        for lock in done.locks() {
+        let arguments = execution.arguments.iter().take_while(|word| *word != b"successor");
+        for lock in execution.locks() {
             for claim in arguments
                 .clone()
                 .filter(|word| is_claim(word))
                 .map(|word| identity(word))
             {
-                self.released(server, lock, claim, holds(&done.before, lock, claim), done.at);
+                self.released(server, lock, claim, holds(&execution.before, lock, claim), execution.at);
             }
         }
     }
 
     /// Notes the waiters to which a release can grant the lock: those that want one lock for
     /// themselves.
-    fn note_waiters(&mut self, done: &Done) {
-        for claim in done.claims() {
-            if done.has_stored(claim, is_wait_queue) && !is_shared(claim) && done.locks().count() == 1 {
-                self.waits(identity(claim), done.at);
+    fn note_waiters(&mut self, execution: &Execution) {
+        for claim in execution.claims() {
+            if execution.has_stored(claim, is_wait_queue) && !is_shared(claim) && execution.locks().count() == 1 {
+                self.waits(identity(claim), execution.at);
             }
         }
     }
 
     /// A grant makes a claim a holder, or stores a holder again and gives it new fencing tokens.
-    fn note_grants(&mut self, server: usize, name: &str, done: &Done) {
-        let mut unfenced = self.unfenced.remove(&(server, done.session)).unwrap_or_default();
+    fn note_grants(&mut self, server: usize, name: &str, execution: &Execution) {
+        let mut unfenced = self.unfenced.remove(&(server, execution.session)).unwrap_or_default();
         // A pipeline takes its locks first. The next request of the connection that draws a fencing
         // token for no claim is its end.
-        let fences = fences_in(&done.reply, &done.writes).filter(|_| done.claims().next().is_none());
-        if fences.is_some() || done.name == "xadd" {
+        let fences = fences_in(&execution.reply, &execution.writes).filter(|_| execution.claims().next().is_none());
+        if fences.is_some() || execution.name == "xadd" {
             for holder in unfenced.drain(..) {
                 if let Some(fences) = fences.clone() {
-                    self.voted(server, &holder.lock, &holder.claim, fences, done.at);
+                    self.voted(server, &holder.lock, &holder.claim, fences, execution.at);
                 }
             }
         }
-        for holder in &done.after {
+        for holder in &execution.after {
             let Holder { lock, claim, .. } = holder;
-            let is_new = !holds(&done.before, lock, claim);
-            match done.fences_for(holder) {
-                Some(fences) => self.voted(server, lock, claim, fences, done.at),
+            let is_new = !holds(&execution.before, lock, claim);
+            match execution.fences_for(holder) {
+                Some(fences) => self.voted(server, lock, claim, fences, execution.at),
                 None if !is_new => {}
-                None if done.name == "set" => {
-                    self.voted(server, lock, claim, 0..0, done.at);
+                None if execution.name == "set" => {
+                    self.voted(server, lock, claim, 0..0, execution.at);
                     unfenced.push(holder.clone());
                 }
-                None => self.violation(done.at, &format!("{name}: a script has added a holder without a fence")),
+                None => self.violation(
+                    execution.at,
+                    &format!("{name}: a script has added a holder without a fence"),
+                ),
             }
             if is_new && holder.is_shared {
                 self.joined(lock, claim);
             }
         }
         if !unfenced.is_empty() {
-            self.unfenced.insert((server, done.session), unfenced);
+            self.unfenced.insert((server, execution.session), unfenced);
         }
     }
 
-    fn trace_request(&mut self, name: &str, done: &Done) {
-        let claims: Vec<_> = done.claims().map(|claim| self.trace.token(identity(claim))).collect();
+    fn trace_request(&mut self, name: &str, execution: &Execution) {
+        let claims: Vec<_> = execution
+            .claims()
+            .map(|claim| self.trace.token(identity(claim)))
+            .collect();
         let claim = claims.join(" ");
-        let first = done.arguments.first().map(Vec::as_slice).unwrap_or_default();
-        let reply = self.show(&done.reply);
+        let first = execution.arguments.first().map(Vec::as_slice).unwrap_or_default();
+        let reply = self.show(&execution.reply);
         let lock = match String::from_utf8_lossy(first) {
             // Its end is random, as tokens are.
             channel if channel.starts_with("lock:distributed-lock:granted:") => {
@@ -119,10 +125,13 @@ impl Observer {
             }
             lock => lock.into_owned(),
         };
-        let mut text = format!("{name} {} {lock} {claim} for {}: {reply}", done.name, done.session);
+        let mut text = format!(
+            "{name} {} {lock} {claim} for {}: {reply}",
+            execution.name, execution.session
+        );
         // Scripts have no names, so their effect must tell a reader what they were.
-        if done.before != done.after {
-            let holders = done.after.iter().map(|Holder { lock, claim, left, .. }| {
+        if execution.before != execution.after {
+            let holders = execution.after.iter().map(|Holder { lock, claim, left, .. }| {
                 format!(
                     "{} {} {left} ms",
                     String::from_utf8_lossy(lock),
@@ -134,7 +143,7 @@ impl Observer {
             holders.sort_unstable();
             text = format!("{text}; holders now [{}]", holders.join(", "));
         }
-        self.trace.add(done.at, &text);
+        self.trace.add(execution.at, &text);
     }
 
     /// A reply with short names in place of random tokens, so that each run of a seed has the same
@@ -159,7 +168,7 @@ impl Observer {
     }
 }
 
-impl Done {
+impl Execution {
     fn locks(&self) -> impl Iterator<Item = &[u8]> {
         self.arguments.iter().map(Vec::as_slice).filter(|word| is_lock(word))
     }

@@ -64,7 +64,7 @@ impl fmt::Display for Tally {
         let mut line = |name: &str, count: u64| writeln!(f, "  {name:<40} {count:>12}");
         line("acquisitions", self.acquired)?;
         line("conflicts", self.conflicts)?;
-        line("unavailable (no definite answer)", self.unavailable)?;
+        line("unavailable (no definite reply)", self.unavailable)?;
         line("acquires given up half-way", self.abandoned)?;
         line("leases on several locks", self.several)?;
         line("leases beside other holders", self.joined)?;

@@ -24,7 +24,7 @@ struct Grants {
     at: Duration,
     /// The time of each server's last grant.
     granted: BTreeMap<usize, Duration>,
-    /// The time of the last release that each server was asked for.
+    /// The time of the last release that each server has executed.
     released: BTreeMap<usize, Duration>,
     /// The number of the join with which the claim became one of several holders.
     joined: u64,
@@ -82,7 +82,7 @@ impl Votes {
         joined(one) < joined(other)
     }
 
-    /// A server was asked to release the lock for the claim. `found`: the claim had it.
+    /// A server has executed a release for the claim. `found`: the claim had it.
     pub(super) fn release(&mut self, server: usize, lock: &[u8], claim: &[u8], found: bool, at: Duration) {
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
         grants.released.insert(server, at);

@@ -17,8 +17,8 @@ pub(super) async fn work(context: Context, manager: LockManager, mut rng: Rng) {
         match rng.u32(..11) {
             0..4 => guarded(&context, request, &mut rng).await,
             4..8 => body(&context, &manager, request, &mut rng).await,
-            8 => impatient(&context, request, &mut rng).await,
-            9 => neglected(&context, request, &mut rng).await,
+            8 => cancelled(&context, request, &mut rng).await,
+            9 => unpolled(&context, request, &mut rng).await,
             _ => inspect(&context, &manager, &mut rng).await,
         }
         tokio::time::sleep(millis(rng.u64(..30))).await;
@@ -27,14 +27,14 @@ pub(super) async fn work(context: Context, manager: LockManager, mut rng: Rng) {
 
 /// Acquires a guard.
 async fn guarded(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
-    let asked = context.clock.now();
+    let requested = context.clock.now();
     let acquired = if rng.u32(..4) == 0 {
         request.try_acquire().await
     } else {
         request.acquire().await.map(Some)
     };
     match acquired {
-        Ok(Some(guard)) => keep(context, guard, mode, asked, rng).await,
+        Ok(Some(guard)) => keep(context, guard, mode, requested, rng).await,
         Ok(None) => {
             context.observer().tally.conflicts += 1;
             context.note("finds it held");
@@ -44,8 +44,8 @@ async fn guarded(context: &Context, Wanted { request, mode }: Wanted, rng: &mut 
 }
 
 /// Works under a guard, and then releases or drops it.
-async fn keep(context: &Context, guard: LockGuard, mode: Mode, asked: Duration, rng: &mut Rng) {
-    let held = Held::new(context, guard.lease(), mode, asked);
+async fn keep(context: &Context, guard: LockGuard, mode: Mode, requested: Duration, rng: &mut Rng) {
+    let held = Held::new(context, guard.lease(), mode, requested);
     held.work(rng).await;
     drop(held);
     if rng.bool() {
@@ -61,7 +61,7 @@ async fn keep(context: &Context, guard: LockGuard, mode: Mode, asked: Duration, 
 
 /// Runs a body, which may re-enter the lock.
 async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }: Wanted, rng: &mut Rng) {
-    let asked = context.clock.now();
+    let requested = context.clock.now();
     let keeps_on = rng.u32(..4) == 0;
     let enters = rng.u32(..3) == 0;
     let request = if keeps_on {
@@ -76,7 +76,7 @@ async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }
         let Some(lease) = current() else {
             return context.violation("a body runs without a lease");
         };
-        let held = Held::new(context, &lease, mode, asked);
+        let held = Held::new(context, &lease, mode, requested);
         *noted = Some(held.id());
         held.work(&mut inner).await;
         if enters {
@@ -131,11 +131,11 @@ async fn enter(
 }
 
 /// Cancels an acquire after a random time.
-async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
-    let asked = context.clock.now();
+async fn cancelled(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
+    let requested = context.clock.now();
     let patience = millis(rng.u64(..60));
     match tokio::time::timeout(patience, request.acquire()).await {
-        Ok(Ok(guard)) => keep(context, guard, mode, asked, rng).await,
+        Ok(Ok(guard)) => keep(context, guard, mode, requested, rng).await,
         Ok(Err(error)) => context.failed(&error),
         Err(_) => {
             context.observer().tally.abandoned += 1;
@@ -146,8 +146,8 @@ async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mu
 
 /// Stops polling an acquire, possibly for longer than its ttl and its wait. Then resumes or drops
 /// it.
-async fn neglected(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
-    let asked = context.clock.now();
+async fn unpolled(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
+    let requested = context.clock.now();
     let mut call = Box::pin(request.acquire());
     let acquired = match tokio::time::timeout(millis(rng.u64(..100)), &mut call).await {
         Ok(acquired) => acquired,
@@ -163,7 +163,7 @@ async fn neglected(context: &Context, Wanted { request, mode }: Wanted, rng: &mu
         }
     };
     match acquired {
-        Ok(guard) => keep(context, guard, mode, asked, rng).await,
+        Ok(guard) => keep(context, guard, mode, requested, rng).await,
         Err(error) => context.failed(&error),
     }
 }
@@ -173,10 +173,10 @@ async fn inspect(context: &Context, manager: &LockManager, rng: &mut Rng) {
     let key = super::name(rng.usize(..context.plan.keys));
     match manager.inspect(key).await {
         Ok(Some(holder)) if !holder.owner().starts_with('m') => {
-            context.violation(&format!("a holder nobody knows: {}", holder.owner()));
+            context.violation(&format!("an unknown holder: {}", holder.owner()));
         }
-        Ok(_) => context.note("has looked"),
-        Err(error) if error.is_unavailable() => context.note("cannot look"),
+        Ok(_) => context.note("has inspected"),
+        Err(error) if error.is_unavailable() => context.note("cannot inspect"),
         Err(error) => context.violation(&format!("an inspection: {error}")),
     }
 }

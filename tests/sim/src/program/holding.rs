@@ -21,10 +21,10 @@ pub(super) struct Held<'a> {
 }
 
 impl<'a> Held<'a> {
-    pub(super) fn new(context: &'a Context, lease: &Lease, mode: Mode, asked: Duration) -> Self {
+    pub(super) fn new(context: &'a Context, lease: &Lease, mode: Mode, requested: Duration) -> Self {
         let id = context
             .observer()
-            .granted(context.machine, lease, mode, asked, context.clock.now());
+            .granted(context.machine, lease, mode, requested, context.clock.now());
         let (watched, told) = (lease.clone(), context.clone());
         let watcher = tokio::spawn(async move {
             let reason = watched.lost().await;
@@ -56,7 +56,7 @@ impl<'a> Held<'a> {
             1 => millis(rng.u64(..longest * 3)),
             _ => millis(rng.u64(..longest)),
         };
-        let looks = rng.bool();
+        let checks_lease = rng.bool();
         let end = self.context.clock.now() + length;
         loop {
             let now = self.context.clock.now();
@@ -64,11 +64,11 @@ impl<'a> Held<'a> {
                 return;
             }
             tokio::time::sleep(millis(rng.u64(1..60)).min(end - now)).await;
-            if looks && !self.lease.is_held() {
+            if checks_lease && !self.lease.is_held() {
                 return;
             }
             let now = self.context.clock.now();
-            self.context.observer().write(self.id, looks, now);
+            self.context.observer().write(self.id, checks_lease, now);
         }
     }
 }

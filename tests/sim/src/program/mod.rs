@@ -20,7 +20,7 @@ pub struct Context {
     /// The machine's index.
     pub machine: usize,
     /// The number of times that the machine has started.
-    pub life: u64,
+    pub incarnation: u64,
     /// The true time.
     pub clock: TrueClock,
     /// The observer.
@@ -31,7 +31,7 @@ pub struct Context {
 
 /// The time within which each lock must be available after the faults. It exceeds all ttls and
 /// Redlock's delayed restart.
-const PATIENCE: Duration = Duration::from_secs(15);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// A shutdown's grace period, and the limit for the whole shutdown.
 const GRACE: Duration = Duration::from_secs(1);
 const SHUTDOWN: Duration = Duration::from_secs(6);
@@ -66,10 +66,10 @@ impl Context {
             self.note(if error.is_conflict() {
                 "is refused"
             } else {
-                "gets no answer"
+                "gets no reply"
             });
         } else if !error.is_lost() {
-            self.violation(&format!("an error that nothing explains: {error}"));
+            self.violation(&format!("an unexpected error: {error}"));
         }
     }
 }
@@ -83,7 +83,7 @@ pub async fn main(context: Context, network: Arc<dyn Network>) {
     let workers: Vec<_> = (0..context.plan.workers)
         .map(|worker| {
             let worker = u64::try_from(worker + 100 * context.machine).unwrap_or_default();
-            let rng = Rng::with_seed(seed(worker + 10_000 * context.life));
+            let rng = Rng::with_seed(seed(worker + 10_000 * context.incarnation));
             tokio::spawn(actions::work(context.clone(), manager.clone(), rng))
         })
         .collect();
@@ -92,7 +92,7 @@ pub async fn main(context: Context, network: Arc<dyn Network>) {
             context.violation(&format!("a worker: {error}"));
         }
     }
-    in_peace(&context, &manager).await;
+    after_faults(&context, &manager).await;
     let began = context.clock.now();
     context.observer().shuts_down(context.machine, began);
     manager.shutdown(GRACE).await;
@@ -116,7 +116,7 @@ async fn connect(context: &Context, network: Arc<dyn Network>) -> Option<LockMan
         };
         match builder.connect().await {
             Ok(manager) => return Some(manager),
-            Err(error) if error.is_unavailable() && context.clock.now() < context.plan.chaos + PATIENCE => {
+            Err(error) if error.is_unavailable() && context.clock.now() < context.plan.chaos + LIVENESS_TIMEOUT => {
                 context.note("cannot connect");
                 tokio::time::sleep(millis(20)).await;
             }
@@ -129,10 +129,10 @@ async fn connect(context: &Context, network: Arc<dyn Network>) -> Option<LockMan
 }
 
 /// After the faults, each lock must be available in each mode.
-async fn in_peace(context: &Context, manager: &LockManager) {
+async fn after_faults(context: &Context, manager: &LockManager) {
     let plan = &context.plan;
     for key in 0..plan.keys {
-        have(context, manager.lock(name(key)), Mode::Alone).await;
+        have(context, manager.lock(name(key)), Mode::Exclusive).await;
         // A cancelled acquire must not leave the lock taken either.
         let request = manager.lock(name(key)).ttl(plan.longest());
         let patience = plan.latency.mul_f64(0.5) + millis(1);
@@ -140,7 +140,7 @@ async fn in_peace(context: &Context, manager: &LockManager) {
             drop(guard);
         }
     }
-    have(context, manager.lock_all((0..plan.keys).map(name)), Mode::Alone).await;
+    have(context, manager.lock_all((0..plan.keys).map(name)), Mode::Exclusive).await;
     if plan.servers == 1 {
         for mode in [Mode::Shared, Mode::Permits(2)] {
             have(context, manager.lock(name(0)), mode).await;
@@ -150,17 +150,25 @@ async fn in_peace(context: &Context, manager: &LockManager) {
 
 /// Acquires and releases the request's locks, which must succeed.
 async fn have(context: &Context, request: LockRequest, mode: Mode) {
-    let asked = context.clock.now();
-    let request = in_mode(request, mode).ttl(context.plan.longest()).wait(PATIENCE);
+    let requested = context.clock.now();
+    let request = in_mode(request, mode)
+        .ttl(context.plan.longest())
+        .wait(LIVENESS_TIMEOUT);
     let guard = match request.acquire().await {
         Ok(guard) => guard,
-        Err(error) => return context.violation(&format!("in peace, a lock cannot be had ({mode:?}): {error}")),
+        Err(error) => {
+            return context.violation(&format!(
+                "after the faults, a lock cannot be acquired ({mode:?}): {error}"
+            ));
+        }
     };
-    let held = holding::Held::new(context, guard.lease(), mode, asked);
+    let held = holding::Held::new(context, guard.lease(), mode, requested);
     tokio::time::sleep(millis(5)).await;
     drop(held);
     if let Err(error) = guard.release().await {
-        context.violation(&format!("in peace, a lock cannot be given back ({mode:?}): {error}"));
+        context.violation(&format!(
+            "after the faults, a lock cannot be released ({mode:?}): {error}"
+        ));
     }
 }
 
@@ -176,7 +184,7 @@ struct Wanted {
 
 fn in_mode(request: LockRequest, mode: Mode) -> LockRequest {
     match mode {
-        Mode::Alone => request,
+        Mode::Exclusive => request,
         Mode::Shared => request.shared(),
         Mode::Permits(count) => request.permits(count),
     }
@@ -187,7 +195,7 @@ fn request(context: &Context, manager: &LockManager, rng: &mut Rng) -> Wanted {
     let (plan, key) = (&context.plan, rng.usize(..context.plan.keys));
     // Redlock rejects the other modes.
     let mode = if plan.servers > 1 || rng.u32(..10) >= plan.sharing {
-        Mode::Alone
+        Mode::Exclusive
     } else if rng.bool() {
         Mode::Shared
     } else {

@@ -10,7 +10,7 @@ pub(super) fn wrong_arguments(name: &str) -> Reply {
 
 /// The reply to a command that this version of the server does not have.
 fn unknown(version: Version, command: &[Vec<u8>]) -> Reply {
-    /// The server repeats no more than so many bytes.
+    /// The server repeats no more than this many bytes.
     const MAX_REPEATED: usize = 128;
     let Some((name, arguments)) = command.split_first() else {
         return Reply::error("ERR unknown command");

@@ -13,7 +13,7 @@ impl Server {
             .name
             .bytes()
             .fold(0, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        format!("{name:032x}{:08x}", self.life)
+        format!("{name:032x}{:08x}", self.incarnation)
     }
 
     /// INFO, with the fields that the library reads.

@@ -6,7 +6,7 @@
 
 mod clock;
 mod commands;
-mod done;
+mod execution;
 mod info;
 pub(crate) mod layout;
 mod lists;
@@ -24,14 +24,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use clock::ServerClock;
-pub use done::{Done, Write};
+pub use execution::{Execution, Write};
 pub use layout::Holder;
 pub use scripts::Patch;
 pub use sessions::{Outbox, SessionId};
 pub use streams::StreamId;
 pub use version::{Product, Version};
 
-use done::Log;
+use execution::Log;
 use resp::Reply;
 use sessions::Session;
 use store::{Store, View};
@@ -51,7 +51,7 @@ pub struct Server {
     /// True if it has received a script to which the patch applies.
     pub has_patched: bool,
     /// The commands and scripts that it executed since the observer last took them.
-    pub done: Vec<Done>,
+    pub executions: Vec<Execution>,
     store: Store,
     /// What the present request has done so far.
     log: Log,
@@ -60,7 +60,7 @@ pub struct Server {
     sessions: BTreeMap<SessionId, Session>,
     last_session: SessionId,
     /// The number of its starts, which is part of the run id.
-    life: u32,
+    incarnation: u32,
     /// The time of the last start, in microseconds of its own clock.
     started: i64,
 }
@@ -75,20 +75,20 @@ impl Server {
             full: false,
             patch: None,
             has_patched: false,
-            done: Vec::new(),
+            executions: Vec::new(),
             store: Store::default(),
             log: Log::default(),
             scripts: BTreeMap::new(),
             sessions: BTreeMap::new(),
             last_session: 0,
-            life: 0,
+            incarnation: 0,
             started: 0,
         }
     }
 
     /// Starts it with a new run id, without scripts and connections. The data is still there.
     pub fn start(&mut self, at: Duration) {
-        self.life += 1;
+        self.incarnation += 1;
         self.started = self.clock.micros(at);
         self.scripts.clear();
         self.sessions.clear();
@@ -131,7 +131,7 @@ impl Server {
             }
         };
         let Log { writes, defects } = std::mem::take(&mut self.log);
-        self.done.push(Done {
+        self.executions.push(Execution {
             at,
             session: id,
             name,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::done::Write;
+use super::execution::Write;
 use super::resp::Reply;
 use super::store::View;
 use super::{Server, commands};

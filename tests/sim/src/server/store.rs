@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::commands::integer;
-use super::done::Log;
+use super::execution::Log;
 use super::resp::Reply;
 use super::sessions::{Session, SessionId};
 use super::sorted_sets::SortedSet;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::done::Write;
+use super::execution::Write;
 use super::store::{Value, View, WRONG_TYPE};
 
 /// The id of an entry.

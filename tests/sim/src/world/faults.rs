@@ -7,7 +7,7 @@ use crate::plan::{Fault, Kind};
 
 /// The progress through the plan's faults.
 #[derive(Default)]
-pub(super) struct Under {
+pub(super) struct FaultState {
     /// The number of faults that have started.
     begun: usize,
     /// The active faults.
@@ -15,41 +15,41 @@ pub(super) struct Under {
     /// The crashed servers, and whether each crash was silent.
     down: Vec<(usize, bool)>,
     /// All faults have ended.
-    calm: bool,
+    over: bool,
 }
 
-impl Under {
-    pub(super) fn is_calm(&self) -> bool {
-        self.calm
+impl FaultState {
+    pub(super) fn is_over(&self) -> bool {
+        self.over
     }
 }
 
 impl World {
     /// Starts and ends the faults that are due.
-    pub(super) fn faults(&mut self, now: Duration) -> std::io::Result<()> {
-        if self.under.calm {
+    pub(super) fn update_faults(&mut self, now: Duration) -> std::io::Result<()> {
+        if self.faults.over {
             return Ok(());
         }
-        let present = std::mem::take(&mut self.under.present);
+        let present = std::mem::take(&mut self.faults.present);
         let over = now >= self.plan.chaos;
         let (ended, present): (Vec<_>, Vec<_>) = present.into_iter().partition(|fault| over || fault.until <= now);
-        self.under.present = present;
+        self.faults.present = present;
         for fault in ended {
             self.end(&fault.kind)?;
         }
         if over {
-            self.put_right();
-            self.under.calm = true;
+            self.reset_links();
+            self.faults.over = true;
             return Ok(());
         }
-        while let Some(fault) = self.plan.faults.get(self.under.begun).filter(|fault| fault.at <= now) {
+        while let Some(fault) = self.plan.faults.get(self.faults.begun).filter(|fault| fault.at <= now) {
             let fault = fault.clone();
-            self.under.begun += 1;
+            self.faults.begun += 1;
             if self.begin(&fault, now) {
                 lock(&self.observer)
                     .trace
                     .add(now, &format!("{:?} until {:?}", fault.kind, fault.until));
-                self.under.present.push(fault);
+                self.faults.present.push(fault);
             }
         }
         Ok(())
@@ -120,10 +120,10 @@ impl World {
     }
 
     fn crash(&mut self, index: usize, keeps: bool, silent: bool, now: Duration) -> bool {
-        if self.under.down.iter().any(|(down, _)| *down == index) {
+        if self.faults.down.iter().any(|(down, _)| *down == index) {
             return false;
         }
-        self.under.down.push((index, silent));
+        self.faults.down.push((index, silent));
         if silent {
             for one in 0..self.plan.machines {
                 self.sim.partition(machine(one), server(index));
@@ -138,10 +138,10 @@ impl World {
     }
 
     fn restart(&mut self, index: usize) {
-        let Some(place) = self.under.down.iter().position(|(down, _)| *down == index) else {
+        let Some(place) = self.faults.down.iter().position(|(down, _)| *down == index) else {
             return;
         };
-        let (_, silent) = self.under.down.remove(place);
+        let (_, silent) = self.faults.down.remove(place);
         if silent {
             for one in 0..self.plan.machines {
                 self.sim.repair(machine(one), server(index));
@@ -151,7 +151,7 @@ impl World {
     }
 
     /// Resets all links, which overlapping faults may have left held or slow.
-    fn put_right(&mut self) {
+    fn reset_links(&mut self) {
         for one in 0..self.plan.machines {
             for other in 0..self.plan.servers {
                 self.sim.release(machine(one), server(other));

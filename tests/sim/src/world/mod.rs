@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub use machine::TrueClock;
 
-use self::faults::Under;
+use self::faults::FaultState;
 use self::host::Host;
 use self::machine::Machine;
 use self::network::{Socket, kernel};
@@ -39,8 +39,8 @@ pub(crate) struct World {
     machines: Vec<Option<Machine>>,
     sockets: Vec<Socket>,
     /// The number of starts of each machine.
-    lives: Vec<u64>,
-    under: Under,
+    incarnations: Vec<u64>,
+    faults: FaultState,
 }
 
 impl World {
@@ -82,8 +82,8 @@ impl World {
             servers,
             machines: Vec::new(),
             sockets: Vec::new(),
-            lives: vec![0; plan.machines],
-            under: Under::default(),
+            incarnations: vec![0; plan.machines],
+            faults: FaultState::default(),
             plan,
         };
         for index in 0..world.plan.machines {
@@ -96,13 +96,13 @@ impl World {
         Ok(world)
     }
 
-    /// Runs until all processes have ended, or until a rule is broken.
+    /// Runs until all processes have ended, or until there is a violation.
     pub(crate) fn run(&mut self) -> Result<(), Box<dyn std::error::Error>> {
         let plan = Arc::clone(&self.plan);
         let longest = plan.longest() + 2 * STEP;
         loop {
             let now = self.sim.elapsed();
-            self.faults(now)?;
+            self.update_faults(now)?;
             self.sim.step()?;
             let now = self.sim.elapsed();
             self.report_requests();
@@ -113,12 +113,12 @@ impl World {
             let guards: Vec<_> = self.servers.iter().map(Host::server).collect();
             let servers: Vec<&Server> = guards.iter().map(|guard| &**guard).collect();
             let mut observer = lock(&self.observer);
-            observer.compare(&servers, now);
-            observer.count_fences(&servers, now);
-            observer.no_lock_forever(&servers, longest, now);
-            let over = !running && now > plan.chaos && self.under.is_calm();
+            observer.check_holders(&servers, now);
+            observer.check_fences(&servers, now);
+            observer.check_ttls(&servers, longest, now);
+            let over = !running && now > plan.chaos && self.faults.is_over();
             if over {
-                observer.nothing_left(&servers, plan.chaos + SETTLED, now);
+                observer.check_leftovers(&servers, plan.chaos + SETTLED, now);
             } else if now > plan.chaos + LIMIT {
                 observer.violation(now, "the run does not end");
             }
@@ -126,7 +126,7 @@ impl World {
                 break;
             }
         }
-        self.look_for_tasks();
+        self.check_tasks();
         Ok(())
     }
 
@@ -146,14 +146,14 @@ impl World {
     }
 
     fn start_machine(&mut self, index: usize) -> std::io::Result<()> {
-        self.lives[index] += 1;
+        self.incarnations[index] += 1;
         let network = self.sockets[index].open();
         let (observer, plan) = (Arc::clone(&self.observer), Arc::clone(&self.plan));
-        let life = self.lives[index];
+        let incarnation = self.incarnations[index];
         let started = Machine::start(self.sim.elapsed(), move |clock| {
             let context = Context {
                 machine: index,
-                life,
+                incarnation,
                 clock,
                 observer,
                 plan,
@@ -174,7 +174,7 @@ impl World {
         let mut observer = lock(&self.observer);
         if machine.is_awake(now, STEP) {
             let _inside = machine.enter();
-            observer.look(index, now, STEP);
+            observer.check_leases(index, now, STEP);
         }
         match ended {
             Ok(ended) => !ended,
@@ -190,14 +190,14 @@ impl World {
         let mut observer = lock(&self.observer);
         for (index, host) in self.servers.iter().enumerate() {
             let mut server = host.server();
-            for done in std::mem::take(&mut server.done) {
-                observer.executed(index, &server.name, &done);
+            for execution in std::mem::take(&mut server.executions) {
+                observer.executed(index, &server.name, &execution);
             }
         }
     }
 
     /// All tasks of the library end by themselves after the shutdown.
-    fn look_for_tasks(&mut self) {
+    fn check_tasks(&mut self) {
         for (index, machine) in self.machines.iter().enumerate() {
             let observer = lock(&self.observer);
             if !observer.violations.is_empty() {

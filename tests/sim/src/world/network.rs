@@ -15,40 +15,40 @@ use turmoil::net::TcpStream;
 const BUFFER: usize = 64 * 1024;
 
 /// A process's request for a connection.
-struct Dial {
+struct Connect {
     host: String,
     port: u16,
-    answer: oneshot::Sender<io::Result<DuplexStream>>,
+    reply: oneshot::Sender<io::Result<DuplexStream>>,
 }
 
 /// The process's end of the channel to its kernel.
-struct Dialler(mpsc::UnboundedSender<Dial>);
+struct Connector(mpsc::UnboundedSender<Connect>);
 
 /// The kernel's end of that channel, until the kernel starts.
 #[derive(Clone, Default)]
-pub(super) struct Socket(Arc<Mutex<Option<mpsc::UnboundedReceiver<Dial>>>>);
+pub(super) struct Socket(Arc<Mutex<Option<mpsc::UnboundedReceiver<Connect>>>>);
 
 impl Socket {
     /// The network for a new process. The kernel takes the other end when it starts.
     pub(super) fn open(&self) -> Arc<dyn Network> {
-        let (dials, incoming) = mpsc::unbounded_channel();
+        let (requests, incoming) = mpsc::unbounded_channel();
         *self.slot() = Some(incoming);
-        Arc::new(Dialler(dials))
+        Arc::new(Connector(requests))
     }
 
-    fn slot(&self) -> std::sync::MutexGuard<'_, Option<mpsc::UnboundedReceiver<Dial>>> {
+    fn slot(&self) -> std::sync::MutexGuard<'_, Option<mpsc::UnboundedReceiver<Connect>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Network for Dialler {
+impl Network for Connector {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
         Box::pin(async move {
-            let (answer, answered) = oneshot::channel();
+            let (reply, replied) = oneshot::channel();
             let host = host.to_owned();
             let gone = || io::Error::from(io::ErrorKind::NetworkDown);
-            self.0.send(Dial { host, port, answer }).map_err(|_| gone())?;
-            let stream = answered.await.map_err(|_| gone())??;
+            self.0.send(Connect { host, port, reply }).map_err(|_| gone())?;
+            let stream = replied.await.map_err(|_| gone())??;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
@@ -58,26 +58,26 @@ impl Network for Dialler {
 pub(super) async fn kernel(socket: Socket) -> turmoil::Result {
     let incoming = socket.slot().take();
     if let Some(mut incoming) = incoming {
-        while let Some(dial) = incoming.recv().await {
-            tokio::task::spawn_local(carry(dial));
+        while let Some(request) = incoming.recv().await {
+            tokio::task::spawn_local(carry(request));
         }
     }
     // The process is gone; the host stays.
     std::future::pending().await
 }
 
-async fn carry(mut dial: Dial) {
+async fn carry(mut request: Connect) {
     let connected = tokio::select! {
         biased;
         // The caller was cancelled.
-        () = dial.answer.closed() => return,
-        connected = TcpStream::connect((dial.host.as_str(), dial.port)) => connected,
+        () = request.reply.closed() => return,
+        connected = TcpStream::connect((request.host.as_str(), request.port)) => connected,
     };
     match connected {
-        Err(error) => drop(dial.answer.send(Err(error))),
+        Err(error) => drop(request.reply.send(Err(error))),
         Ok(mut stream) => {
             let (ours, mut theirs) = duplex(BUFFER);
-            if dial.answer.send(Ok(ours)).is_ok() {
+            if request.reply.send(Ok(ours)).is_ok() {
                 // However it ends, both ends are closed.
                 let _ = copy_bidirectional(&mut stream, &mut theirs).await;
             }

@@ -59,7 +59,7 @@ impl Remote {
                 sleep_until(at).await;
                 let mut server = self.server.lock().unwrap();
                 server.handle(session, &command, self.started.elapsed());
-                server.done.clear();
+                server.executions.clear();
             }
         };
         let reply = async {
@@ -122,7 +122,7 @@ async fn hold(request: LockRequest, time: Duration) -> (Instant, Instant) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_readers_are_in_within_four_round_trips_of_a_writer() {
+async fn readers_start_within_four_round_trips_after_writer() {
     let [readers, writers] = managers(RTT).await;
     for writers in [&writers, &readers] {
         let read = async |_| (Instant::now(), hold(job(&readers).shared(), ms(100)).await.0);
@@ -131,18 +131,18 @@ async fn all_readers_are_in_within_four_round_trips_of_a_writer() {
             hold(job(writers), ms(500)).await
         };
         let (reads, (_, released)) = join(at_rate(50, 200, read), write).await;
-        for (asked, began) in reads.into_iter().map(|read| read.output) {
+        for (requested, began) in reads.into_iter().map(|read| read.output) {
             assert!(
-                began <= asked.max(released) + RTT * 4,
+                began <= requested.max(released) + RTT * 4,
                 "{:?}",
-                began - asked.max(released)
+                began - requested.max(released)
             );
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_are_filled_again_within_four_round_trips() {
+async fn freed_permits_are_reused_within_four_round_trips() {
     let [locks] = managers(RTT).await;
     let mut holds = join_all((0..150).map(|_| hold(job(&locks).permits(30), ms(200)))).await;
     holds.sort();
@@ -152,7 +152,7 @@ async fn permits_are_filled_again_within_four_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_get_their_turn_between_two_writers_that_alternate() {
+async fn alternating_writers_do_not_starve_readers() {
     let [readers, one, two] = managers(RTT).await;
     let ends = RefCell::new(Vec::new());
     let write = async |locks| {
@@ -163,24 +163,24 @@ async fn readers_get_their_turn_between_two_writers_that_alternate() {
     };
     let read = async {
         sleep(ms(500)).await;
-        let asked = Instant::now();
+        let requested = Instant::now();
         (
-            asked,
+            requested,
             join_all((0..100).map(|_| hold(job(&readers).shared(), ms(10)))).await,
         )
     };
-    let (_, (asked, reads)) = join(join(write(&one), write(&two)), read).await;
+    let (_, (requested, reads)) = join(join(write(&one), write(&two)), read).await;
     let last = reads.into_iter().max().unwrap().0;
     let writes = ends
         .borrow()
         .iter()
-        .filter(|ended| (asked..last).contains(ended))
+        .filter(|ended| (requested..last).contains(ended))
         .count();
     assert!((1..=3).contains(&writes), "{writes}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_of_once_have_the_result_within_four_round_trips_and_later_ones_within_one() {
+async fn cached_result_reaches_waiters_within_four_round_trips() {
     let managers: [_; 2] = managers(RTT).await;
     let ended = Cell::new(None);
     let call = async |locks| {
@@ -194,13 +194,13 @@ async fn callers_of_once_have_the_result_within_four_round_trips_and_later_ones_
     join_all(managers.iter().cycle().take(100).map(call)).await;
     let after_body = ended.get().unwrap().elapsed();
     assert!(after_body <= RTT * 4, "{after_body:?}");
-    let asked = Instant::now();
+    let requested = Instant::now();
     call(&managers[0]).await;
-    assert_eq!(asked.elapsed(), RTT);
+    assert_eq!(requested.elapsed(), RTT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_stay_in_use_while_most_calls_wait_in_vain() {
+async fn permits_stay_in_use_while_most_waiters_time_out() {
     let [locks] = managers(RTT).await;
     let (started, call) = (Instant::now(), |_| {
         job(&locks).permits(5).wait(ms(400)).run(async { Instant::now() })
@@ -215,7 +215,7 @@ async fn permits_stay_in_use_while_most_calls_wait_in_vain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn none_of_a_thousand_waiters_fails_in_any_mode() {
+async fn thousand_waiters_all_succeed_in_every_mode() {
     let managers: [_; 2] = managers(RTT).await;
     let call = async |number: u32, mode: u32| {
         let locks = &managers[usize::from(number.is_multiple_of(10))];
@@ -246,7 +246,7 @@ fn transfer(locks: &LockManager, account: u32) -> LockRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_with_a_key_in_common_take_one_round_trip_each() {
+async fn calls_with_common_key_take_one_round_trip_each() {
     const CALLS: u32 = 100;
     let [locks, other] = managers(RTT).await;
     for body in [0, 5, 20, 39, 45, 60, 85, 120].map(ms) {
@@ -264,7 +264,7 @@ async fn calls_with_a_key_in_common_take_one_round_trip_each() {
 
 /// A waiter that delays its request until the release has no position that would protect it.
 #[tokio::test(start_paused = true)]
-async fn a_later_caller_of_another_process_rarely_passes_calls_with_a_key_in_common() {
+async fn later_process_rarely_overtakes_calls_with_common_key() {
     let [locks, other] = managers(RTT).await;
     let passes = Cell::new(0);
     let rival = async {
@@ -280,7 +280,7 @@ async fn a_later_caller_of_another_process_rarely_passes_calls_with_a_key_in_com
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_with_a_key_in_common_take_one_round_trip_each_at_their_timeout_too() {
+async fn common_key_hand_offs_stay_fast_near_timeout() {
     let ([locks], started) = (managers(RTT).await, Instant::now());
     let body = async || {
         sleep(ms(1)).await;
@@ -296,7 +296,7 @@ async fn calls_with_a_key_in_common_take_one_round_trip_each_at_their_timeout_to
 /// The oldest waiter of each process is always about to time out, and its abandoned position blocks
 /// the other process's oldest waiter.
 #[tokio::test(start_paused = true)]
-async fn calls_with_a_key_in_common_keep_their_throughput_while_most_of_them_time_out() {
+async fn common_key_keeps_throughput_while_two_processes_time_out() {
     let managers: [_; 2] = managers(RTT).await;
     for per_second in [40, 200] {
         let (started, managers) = (Instant::now(), &managers);
@@ -319,7 +319,7 @@ async fn calls_with_a_key_in_common_keep_their_throughput_while_most_of_them_tim
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operator_sees_all_calls_with_a_key_in_common() {
+async fn inspect_counts_all_waiters_for_common_key() {
     const CALLS: u32 = 1_100;
     let [locks, other] = managers(RTT).await;
     let _holder = job(&other).acquire().await.unwrap();
@@ -337,7 +337,7 @@ async fn an_operator_sees_all_calls_with_a_key_in_common() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_that_waits_for_another_key_does_not_block_its_key_in_common() {
+async fn burst_waiting_for_other_key_leaves_common_key_available() {
     const CALLS: u32 = 1_100;
     let [locks, other] = managers(RTT).await;
     let _stock = other.lock("stock").acquire().await.unwrap();
@@ -363,7 +363,7 @@ async fn a_burst_that_waits_for_another_key_does_not_block_its_key_in_common() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_for_two_keys_does_not_keep_the_free_one_from_the_holder_of_the_other() {
+async fn burst_for_two_keys_leaves_free_key_available() {
     let [locks, other] = managers(RTT).await;
     let _stock = other.lock("stock").acquire().await.unwrap();
     let holder = job(&other).acquire().await.unwrap();
@@ -405,7 +405,7 @@ async fn redlock_managers<const N: usize>() -> [LockManager; N] {
 /// Without a wait queue on the server, each call could get one key, release it, and so wake the
 /// other call for the same again (a livelock).
 #[tokio::test(start_paused = true)]
-async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other() {
+async fn redlock_calls_for_same_keys_do_not_livelock() {
     let [one, two] = redlock_managers().await;
     let both = async |locks: &LockManager| locks.lock_all(["a", "b"]).wait(RTT * 20).run(async {}).await;
     for delay in (0..240).step_by(10).map(ms) {
@@ -421,7 +421,7 @@ async fn two_calls_for_the_same_keys_on_redlock_do_not_keep_refusing_each_other(
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_for_overlapping_keys_on_redlock_do_not_keep_refusing_each_other() {
+async fn redlock_calls_for_overlapping_keys_do_not_livelock() {
     let managers: [_; 3] = redlock_managers().await;
     for key_sets in [
         ["a b", "b c", "a c"],
@@ -445,7 +445,7 @@ async fn calls_for_overlapping_keys_on_redlock_do_not_keep_refusing_each_other()
 /// A call that is refused one key must not keep taking a later one, which is the first key of
 /// another call.
 #[tokio::test(start_paused = true)]
-async fn a_chain_of_overlapping_calls_on_redlock_does_not_livelock() {
+async fn chain_of_overlapping_redlock_calls_does_not_livelock() {
     let managers: [_; 4] = redlock_managers().await;
     for trial in 0..40 {
         let call = async |(locks, keys): (&LockManager, &str)| {
@@ -459,7 +459,7 @@ async fn a_chain_of_overlapping_calls_on_redlock_does_not_livelock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_on_redlock_that_waited_for_many_keys_gets_them_within_a_short_ttl() {
+async fn redlock_acquires_many_contended_keys_within_short_ttl() {
     let [locks, other] = redlock_managers().await;
     let holder = |(key, turn)| hold(other.lock(key).wait(ms(1_000)), RTT * 30 * turn);
     let holders = join_all(["b", "c", "d", "e"].into_iter().zip(1..).map(holder));

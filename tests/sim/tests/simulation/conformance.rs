@@ -13,7 +13,7 @@ use lock_tests::server::Uninterrupted;
 
 /// After a change to a script, `UPDATE_EXPECT=1` records the replies again. Review the difference.
 #[test]
-fn the_scripts_reply_as_recorded() {
+fn scripts_reply_as_recorded() {
     let transcripts = conformance::scripts().into_iter().map(|case| {
         let replies = case.run(&mut Simulated::new(Version::REDIS_7_0)).join("\n");
         assert!(!replies.contains("does not reply"), "{}:\n{replies}", case.name);
@@ -24,7 +24,7 @@ fn the_scripts_reply_as_recorded() {
 
 /// On the server that `REDIS_SERVER` names, or the installed one.
 #[test]
-fn the_simulated_server_replies_as_a_real_one_of_the_same_version() {
+fn simulated_server_replies_like_real_server() {
     let server = RedisServer::start();
     let version = version(&server);
     for case in conformance::server() {

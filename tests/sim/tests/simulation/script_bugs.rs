@@ -50,7 +50,7 @@ fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static
 }
 
 #[test]
-fn a_release_without_the_token_check_fails_a_seed() {
+fn simulation_catches_release_without_token_check() {
     assert_found(
         redlock,
         "if not is_held_by(held, value) then",
@@ -61,7 +61,7 @@ fn a_release_without_the_token_check_fails_a_seed() {
 }
 
 #[test]
-fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
+fn simulation_catches_hold_at_least_without_token_check() {
     assert_found(
         // The earlier seeds do not find this bug, and take a minute.
         |plan| plan.seed >= 185 && redlock(plan),
@@ -72,12 +72,12 @@ fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
 }
 
 #[test]
-fn a_release_to_the_next_waiter_without_the_token_check_fails_a_seed() {
+fn simulation_catches_hand_off_without_token_check() {
     assert_found(one_server, "and token_of(lock.value) == claim.token", "and true", ENDED);
 }
 
 #[test]
-fn a_release_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
+fn simulation_catches_shared_release_without_token_check() {
     assert_found(
         sharing,
         "redis.call('ZREM', lock.holders, claim.value)",
@@ -87,12 +87,12 @@ fn a_release_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
 }
 
 #[test]
-fn a_renewal_without_the_token_check_fails_a_seed() {
+fn simulation_catches_renewal_without_token_check() {
     assert_found(redlock, "if is_held_by(held, ARGV[i]) then", "if held then", CHANGED);
 }
 
 #[test]
-fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
+fn simulation_catches_shared_renewal_without_token_check() {
     assert_found(
         sharing_from::<302>,
         "redis.pcall('ZSCORE', holders, value)",
@@ -102,7 +102,7 @@ fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
 }
 
 #[test]
-fn an_acquire_that_ignores_the_holder_fails_a_seed() {
+fn simulation_catches_acquire_that_ignores_holder() {
     assert_found(redlock, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
     assert_found(
         one_server,
@@ -119,7 +119,7 @@ fn an_acquire_that_ignores_the_holder_fails_a_seed() {
 }
 
 #[test]
-fn an_acquire_that_ignores_the_number_of_permits_fails_a_seed() {
+fn simulation_catches_acquire_that_ignores_permits() {
     assert_found(
         sharing,
         "return count < capacity(claim.mode)",

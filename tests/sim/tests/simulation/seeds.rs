@@ -15,14 +15,14 @@ pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
 const SEEDS: u64 = if SCALE == 1 { 20 } else { 1_000 };
 
 #[test]
-fn nothing_goes_wrong_in_any_run() {
+fn no_seed_violates_any_invariant() {
     let batch = Batch {
         seeds: 0..SEEDS,
         servers: Servers::Both,
         threads: 2,
     };
     let summary = batch.run(|progress| println!("{progress}"));
-    assert!(summary.wrong.is_empty(), "{summary}");
+    assert!(summary.failed.is_empty(), "{summary}");
     // Runs in which nothing happens prove nothing.
     assert!(summary.tally.acquired > SEEDS, "{summary}");
     assert!(summary.tally.conflicts > SEEDS / 2, "{summary}");
@@ -36,7 +36,7 @@ fn nothing_goes_wrong_in_any_run() {
 }
 
 #[test]
-fn no_lease_on_a_healthy_part_is_lost() {
+fn partial_fault_loses_no_unaffected_lease() {
     for servers in [1, 5] {
         let outcomes: Vec<_> = (0..SEEDS / 5)
             .map(|seed| run_plan(&Plan::partial(seed, servers), false))
@@ -61,7 +61,7 @@ fn no_lease_on_a_healthy_part_is_lost() {
 }
 
 #[test]
-fn a_seed_gives_the_same_run_again() {
+fn same_seed_produces_same_run() {
     for servers in [1, 5] {
         for seed in 0..SCALE {
             let (first, second) = (run(seed, servers, false), run(seed, servers, false));

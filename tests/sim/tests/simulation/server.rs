@@ -6,7 +6,7 @@ use lock_sim::server::ServerClock;
 use lock_sim::server::resp::{NoCommand, command, next_command};
 
 #[test]
-fn a_hundredth_faster_is_ten_milliseconds_in_a_second() {
+fn server_clock_drifts_at_its_rate() {
     let clock = ServerClock {
         faster: 10_000,
         ahead: 0,
@@ -16,7 +16,7 @@ fn a_hundredth_faster_is_ten_milliseconds_in_a_second() {
 }
 
 #[test]
-fn a_command_is_read_when_all_of_it_is_there() {
+fn parser_waits_for_complete_command() {
     let whole = command(&["SET", "a", "1\r\n2"]);
     for cut in 0..whole.len() {
         let mut buffer = whole[..cut].to_vec();
@@ -32,6 +32,6 @@ fn a_command_is_read_when_all_of_it_is_there() {
 }
 
 #[test]
-fn what_is_no_command_is_refused() {
+fn parser_rejects_other_protocols() {
     assert_eq!(next_command(&mut b"GET / HTTP/1.1\r\n".to_vec()), Err(NoCommand));
 }

@@ -41,15 +41,15 @@ pub(crate) async fn run(arguments: &[&str]) {
         loops: JoinSet::new(),
     };
     println!("ready");
-    let mut orders = orders();
-    while let Some(order) = orders.recv().await {
+    let mut commands = commands();
+    while let Some(order) = commands.recv().await {
         let words: Vec<&str> = order.split(' ').collect();
-        child.obey(&words).await;
+        child.execute(&words).await;
     }
 }
 
 impl Child {
-    async fn obey(&mut self, order: &[&str]) {
+    async fn execute(&mut self, order: &[&str]) {
         match order {
             // Starts tasks that acquire the lock repeatedly until `stop`. `body` is in
             // milliseconds.
@@ -78,7 +78,7 @@ impl Child {
                 }
                 tokio::spawn(async move {
                     let body = async {
-                        println!("got {}", fence_here());
+                        println!("got {}", current_fence());
                         std::future::pending::<()>().await;
                     };
                     let error = request.run(body).await.unwrap_err();
@@ -98,8 +98,8 @@ impl Child {
         self.end.store(true, Ordering::SeqCst);
         let mut output = std::io::BufWriter::new(std::io::stdout().lock());
         while let Some(holds) = self.loops.join_next().await {
-            for (fence, asked, began, ended) in holds.unwrap() {
-                writeln!(output, "hold {fence} {asked} {began} {ended}").unwrap();
+            for (fence, requested, began, ended) in holds.unwrap() {
+                writeln!(output, "hold {fence} {requested} {began} {ended}").unwrap();
             }
         }
         writeln!(output, "stopped").unwrap();
@@ -116,7 +116,7 @@ async fn repeat(
 ) -> Vec<Hold> {
     let mut holds = Vec::new();
     while !end.load(Ordering::SeqCst) {
-        let asked = now();
+        let requested = now();
         let body = async {
             let began = now();
             if body.is_zero() {
@@ -124,7 +124,7 @@ async fn repeat(
             } else {
                 tokio::time::sleep(body).await;
             }
-            (fence_here(), asked, began, now())
+            (current_fence(), requested, began, now())
         };
         holds.push(manager.lock(&*key).ttl(LONG).wait(WAIT).run(body).await.unwrap());
         count.send_modify(|count| *count += 1);
@@ -146,12 +146,12 @@ async fn use_locks(manager: &LockManager) {
         task.unwrap();
     }
     let _held = manager.lock("held").acquire().await.unwrap();
-    let vain = manager.lock("held").wait(Duration::from_millis(200)).acquire().await;
-    assert!(vain.unwrap_err().is_conflict());
+    let timed_out = manager.lock("held").wait(Duration::from_millis(200)).acquire().await;
+    assert!(timed_out.unwrap_err().is_conflict());
 }
 
 /// The fencing token of the current lease.
-fn fence_here() -> u64 {
+fn current_fence() -> u64 {
     current().expect("inside a body").fence().get()
 }
 
@@ -160,8 +160,8 @@ fn milliseconds(text: &str) -> Duration {
 }
 
 /// Reads the lines of standard input on a separate thread.
-fn orders() -> mpsc::UnboundedReceiver<String> {
-    let (send, orders) = mpsc::unbounded_channel();
+fn commands() -> mpsc::UnboundedReceiver<String> {
+    let (send, commands) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines() {
             let Ok(line) = line else { return };
@@ -170,5 +170,5 @@ fn orders() -> mpsc::UnboundedReceiver<String> {
             }
         }
     });
-    orders
+    commands
 }

@@ -23,7 +23,7 @@ pub(crate) fn run(arguments: &[&str]) {
             let call = job(&locks);
             tokio::select! {
                 _ = call => panic!("its body never ends"),
-                () = has_said_so(&locks) => {}
+                () = until_held_and_input_ends(&locks) => {}
             }
         }),
         "a task that ends with its runtime" => {
@@ -113,7 +113,7 @@ async fn held(url: &str) -> LockGuard {
 
 async fn hold(locks: &LockManager) -> LockGuard {
     let guard = locks.lock("job").ttl(TTL).acquire().await.unwrap();
-    say_and_wait();
+    print_and_wait();
     guard
 }
 
@@ -123,15 +123,15 @@ async fn job(locks: &LockManager) -> Result<(), LockError> {
 }
 
 /// Waits until the lock is held and the input has ended.
-async fn has_said_so(locks: &LockManager) {
+async fn until_held_and_input_ends(locks: &LockManager) {
     while locks.inspect("job").await.unwrap().is_none() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    say_and_wait();
+    print_and_wait();
 }
 
 /// Blocks the thread on purpose, so that no other task runs meanwhile.
-fn say_and_wait() {
+fn print_and_wait() {
     println!("held");
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
 }

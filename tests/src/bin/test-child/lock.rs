@@ -53,7 +53,7 @@ async fn connect(url: &str) {
     match tokio::time::timeout(Duration::from_secs(20), connect).await {
         Ok(Ok(())) => println!("ok"),
         Ok(Err(error)) => println!("error: {error}"),
-        Err(_) => println!("error: no answer in 20 s"),
+        Err(_) => println!("error: no reply in 20 s"),
     }
 }
 
@@ -169,7 +169,7 @@ impl Worker {
         self.recorder.record(counter, What::Acquire);
         let mut got_it = false;
         let body = async {
-            self.recorder.record(counter, What::Acquired(fence_here()));
+            self.recorder.record(counter, What::Acquired(current_fence()));
             got_it = true;
             if reenters {
                 self.reenter(&manager, counter).await?;
@@ -193,7 +193,7 @@ impl Worker {
     async fn reenter(&mut self, manager: &LockManager, counter: &str) -> Result<(), LockError> {
         self.recorder.record(counter, What::Acquire);
         let body = async {
-            self.recorder.record(counter, What::Acquired(fence_here()));
+            self.recorder.record(counter, What::Acquired(current_fence()));
             self.releases(counter);
         };
         manager.lock(counter).reentrant().run(body).await?;
@@ -212,14 +212,14 @@ impl Worker {
 }
 
 /// The fencing token of the current lease.
-fn fence_here() -> u64 {
+fn current_fence() -> u64 {
     current().expect("inside a body").fence().get()
 }
 
 /// Reads, sleeps and writes without an await point. A process that was paused in between therefore
 /// writes before it can learn that its lease has expired.
 fn count_up(resource: &mut Resource, counter: &str) -> bool {
-    let fence = fence_here();
+    let fence = current_fence();
     let Ok(value) = resource.read(counter, fence) else {
         return false;
     };

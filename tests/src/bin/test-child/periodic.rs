@@ -17,10 +17,10 @@ pub(crate) async fn run(arguments: &[&str]) {
     let locks = LockManager::connect(url).await.unwrap();
     let job = locks.lock("sweep").ttl(ttl).every(period, async |tick| {
         let tick = tick.duration_since(UNIX_EPOCH).unwrap().as_millis() / period.as_millis();
-        let say = |what| (&log).write_all(format!("{what} {tick} {}\n", std::process::id()).as_bytes());
-        say("begin")?;
+        let append = |what| (&log).write_all(format!("{what} {tick} {}\n", std::process::id()).as_bytes());
+        append("begin")?;
         tokio::time::sleep(ttl / 10).await;
-        say("end")
+        append("end")
     });
     job.await.unwrap();
 }

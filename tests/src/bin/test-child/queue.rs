@@ -9,7 +9,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::sync::{Notify, oneshot};
 
 /// The state of the annotated function.
-struct Desk {
+struct State {
     locks: LockManager,
     /// The connection on which bodies record their progress. It is separate, because a test may
     /// block the connection for the locks.
@@ -21,13 +21,13 @@ struct Desk {
     go: Arc<Notify>,
 }
 
-impl AsRef<LockManager> for Desk {
+impl AsRef<LockManager> for State {
     fn as_ref(&self) -> &LockManager {
         &self.locks
     }
 }
 
-impl Desk {
+impl State {
     fn write(&self, line: &str) {
         let mut record = self.record.lock().unwrap();
         let mut command = redis::cmd("RPUSH");
@@ -41,17 +41,17 @@ impl Desk {
     on_conflict = "queue",
     delay = "200ms",
     attempts = 1000,
-    manager = desk
+    manager = state
 )]
-async fn deliver(#[state] desk: &Desk, order: u64, name: String) -> Result<Outcome<()>, LockError> {
-    desk.write(&format!("begins {name}"));
+async fn deliver(#[state] state: &State, order: u64, name: String) -> Result<Outcome<()>, LockError> {
+    state.write(&format!("begins {name}"));
     println!("begins {name}");
-    if desk.waits {
-        desk.go.notified().await;
+    if state.waits {
+        state.go.notified().await;
     } else {
         tokio::task::yield_now().await;
     }
-    desk.write(&format!("ends {name}"));
+    state.write(&format!("ends {name}"));
     println!("ends {name}");
     let _ = order;
     Ok(Outcome::Done(()))
@@ -61,20 +61,20 @@ async fn deliver(#[state] desk: &Desk, order: u64, name: String) -> Result<Outco
 pub(crate) async fn run(arguments: &[&str]) {
     match *arguments {
         ["store", url, record, namespace, order, ref names @ ..] => {
-            let desk = desk(url, record, namespace, false).await;
-            store(&desk, order.parse().unwrap(), names).await;
+            let state = state(url, record, namespace, false).await;
+            store(&state, order.parse().unwrap(), names).await;
         }
         ["work", url, record, namespace, lease, how] => {
-            let desk = desk(url, record, namespace, how == "waits").await;
-            work(desk, Duration::from_millis(lease.parse().unwrap())).await;
+            let state = state(url, record, namespace, how == "waits").await;
+            work(state, Duration::from_millis(lease.parse().unwrap())).await;
         }
         _ => panic!("usage: store URL RECORD NAMESPACE ORDER NAME… | work URL RECORD NAMESPACE LEASE waits|passes"),
     }
 }
 
-async fn desk(url: &str, record: &str, namespace: &str, waits: bool) -> Desk {
+async fn state(url: &str, record: &str, namespace: &str, waits: bool) -> State {
     let builder = LockManager::builder().url(url).namespace(namespace);
-    Desk {
+    State {
         locks: builder.connect().await.unwrap(),
         record: Mutex::new(redis::Client::open(record).unwrap().get_connection().unwrap()),
         list: format!("record:{namespace}"),
@@ -84,9 +84,9 @@ async fn desk(url: &str, record: &str, namespace: &str, waits: bool) -> Desk {
 }
 
 /// Calls the function for each name. Prints `stored TICKET`, `ran` or `error: …`.
-async fn store(desk: &Desk, order: u64, names: &[&str]) {
+async fn store(state: &State, order: u64, names: &[&str]) {
     for name in names {
-        match deliver(desk, order, (*name).to_owned()).await {
+        match deliver(state, order, (*name).to_owned()).await {
             Ok(Outcome::Queued(ticket)) => println!("stored {ticket}"),
             Ok(Outcome::Done(())) => println!("ran"),
             Err(error) => println!("error: {error}"),
@@ -95,17 +95,17 @@ async fn store(desk: &Desk, order: u64, names: &[&str]) {
 }
 
 /// Runs jobs until standard input ends. Each line of it lets one body continue.
-async fn work(desk: Desk, lease: Duration) {
+async fn work(state: State, lease: Duration) {
     let (end, ended) = oneshot::channel::<()>();
-    let locks = desk.locks.clone();
-    let go = Arc::clone(&desk.go);
+    let locks = state.locks.clone();
+    let go = Arc::clone(&state.go);
     std::thread::spawn(move || {
         for _ in std::io::stdin().lock().lines() {
             go.notify_one();
         }
         let _ = end.send(());
     });
-    let worker = locks.worker().state(desk).job_ttl(lease);
+    let worker = locks.worker().state(state).job_ttl(lease);
     worker.run_until(ended).await.unwrap();
     println!("stopped");
 }

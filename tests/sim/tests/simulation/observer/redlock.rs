@@ -18,19 +18,19 @@ fn vote(observer: &mut Observer, server: usize, claim: &[u8], fence: u64, at: Du
 
 /// The violations of a run with one hold and three servers, two of which store `claim`. `record`
 /// reports the votes.
-async fn wrong(claim: &[u8], tell: impl FnOnce(&mut Observer, u64)) -> Vec<String> {
+async fn violations(claim: &[u8], record: impl FnOnce(&mut Observer, u64)) -> Vec<String> {
     let guard = guard().await;
     let mut observer = Observer::new(3, false, false);
-    tell(&mut observer, guard.fence().get());
-    observer.granted(0, guard.lease(), Mode::Alone, ms(20), ms(40));
+    record(&mut observer, guard.fence().get());
+    observer.granted(0, guard.lease(), Mode::Exclusive, ms(20), ms(40));
     let servers = [claim, claim, b"another claim"].map(|value| server_with(LOCK, value));
-    observer.compare(&servers.each_ref(), ms(41));
+    observer.check_holders(&servers.each_ref(), ms(41));
     observer.violations
 }
 
 /// Two servers grant the first attempt, and the process abandons it. Later the third server grants
 /// it too.
-fn an_old_claim_that_is_granted_late(observer: &mut Observer, fence: u64) {
+fn late_grant_of_abandoned_claim(observer: &mut Observer, fence: u64) {
     vote(observer, 0, OLD, fence - 9, ms(1));
     vote(observer, 1, OLD, fence - 8, ms(2));
     observer.released(0, LOCK, OLD, false, ms(10));
@@ -40,30 +40,30 @@ fn an_old_claim_that_is_granted_late(observer: &mut Observer, fence: u64) {
 }
 
 #[tokio::test]
-async fn a_claim_that_was_given_up_is_not_the_hold() {
+async fn abandoned_claim_is_not_matched_to_hold() {
     assert_eq!(
-        wrong(NEW, an_old_claim_that_is_granted_late).await,
+        violations(NEW, late_grant_of_abandoned_claim).await,
         Vec::<String>::new()
     );
     // And the servers must have the claim of the hold.
-    assert_eq!(wrong(OLD, an_old_claim_that_is_granted_late).await.len(), 1);
+    assert_eq!(violations(OLD, late_grant_of_abandoned_claim).await.len(), 1);
 }
 
 #[tokio::test]
-async fn the_claim_whose_votes_lead_to_the_fence_is_the_hold() {
+async fn hold_is_matched_to_claim_by_its_fence() {
     for (claim, count) in [(NEW, 0), (OLD, 1)] {
-        let wrong = wrong(claim, |observer, fence| {
+        let violations = violations(claim, |observer, fence| {
             vote(observer, 0, NEW, fence - 2, ms(22));
             vote(observer, 1, NEW, fence - 1, ms(24));
             vote(observer, 0, OLD, fence - 9, ms(25));
             vote(observer, 1, OLD, fence - 8, ms(26));
         });
-        assert_eq!(wrong.await.len(), count);
+        assert_eq!(violations.await.len(), count);
     }
 }
 
 #[tokio::test]
-async fn a_fence_that_no_majority_knows_is_wrong() {
+async fn checker_rejects_fence_unknown_to_majority() {
     let guard = guard().await;
     let fence = guard.fence().get();
     for (counters, count) in [
@@ -75,12 +75,12 @@ async fn a_fence_that_no_majority_knows_is_wrong() {
         for server in [0, 1] {
             vote(&mut observer, server, NEW, fence - 1, ms(22));
         }
-        observer.granted(0, guard.lease(), Mode::Alone, ms(20), ms(40));
+        observer.granted(0, guard.lease(), Mode::Exclusive, ms(20), ms(40));
         let servers =
             counters.map(|counter| server_with(b"lock:distributed-lock:fence", counter.to_string().as_bytes()));
-        observer.count_fences(&servers.each_ref(), ms(41));
+        observer.check_fences(&servers.each_ref(), ms(41));
         // Once for each hold.
-        observer.count_fences(&servers.each_ref(), ms(43));
+        observer.check_fences(&servers.each_ref(), ms(43));
         assert_eq!(
             observer.violations.len(),
             count,
@@ -91,9 +91,14 @@ async fn a_fence_that_no_majority_knows_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_hold_that_no_majority_has_granted_is_wrong() {
-    let wrong = wrong(NEW, |observer, fence| {
+async fn checker_rejects_hold_without_majority() {
+    let violations = violations(NEW, |observer, fence| {
         vote(observer, 0, NEW, fence - 2, ms(22));
     });
-    assert!(wrong.await.iter().any(|text| text.contains("not granted by enough")));
+    assert!(
+        violations
+            .await
+            .iter()
+            .any(|text| text.contains("not granted by enough"))
+    );
 }

@@ -57,8 +57,8 @@ impl World {
         self.now += Duration::from_millis(1);
         let command: Vec<_> = command.iter().map(|word| word.as_bytes().to_vec()).collect();
         let reply = self.server.execute(session, &command, self.now);
-        for done in std::mem::take(&mut self.server.done) {
-            self.observer.executed(0, "s1", &done);
+        for execution in std::mem::take(&mut self.server.executions) {
+            self.observer.executed(0, "s1", &execution);
         }
         reply
     }
@@ -96,9 +96,9 @@ impl World {
     fn hold(&mut self, machine: usize, guard: &LockGuard) -> usize {
         let id = self
             .observer
-            .granted(machine, guard.lease(), Mode::Alone, self.now, self.now);
-        self.observer.compare(&[&self.server], self.now);
-        self.observer.count_fences(&[&self.server], self.now);
+            .granted(machine, guard.lease(), Mode::Exclusive, self.now, self.now);
+        self.observer.check_holders(&[&self.server], self.now);
+        self.observer.check_fences(&[&self.server], self.now);
         id
     }
 }
@@ -124,7 +124,7 @@ const NOT_STORED: &str = "a valid lease is not stored";
 const NOT_COUNTED: &str = "a fence was not written back";
 
 #[tokio::test]
-async fn a_set_that_returns_nil_and_the_next_xadd_are_a_grant() {
+async fn successful_set_and_xadd_count_as_grant() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.acquire(MINE, fence);
@@ -133,7 +133,7 @@ async fn a_set_that_returns_nil_and_the_next_xadd_are_a_grant() {
 }
 
 #[tokio::test]
-async fn a_set_that_returns_a_value_is_no_grant() {
+async fn refused_set_does_not_count_as_grant() {
     for holder in [MINE, THEIRS] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
@@ -147,7 +147,7 @@ async fn a_set_that_returns_a_value_is_no_grant() {
 }
 
 #[tokio::test]
-async fn only_a_later_entry_of_the_same_session_makes_the_fence() {
+async fn fence_comes_from_next_xadd_on_same_connection() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.prepare_fence(fence);
@@ -182,7 +182,7 @@ async fn only_a_later_entry_of_the_same_session_makes_the_fence() {
 }
 
 #[tokio::test]
-async fn a_hold_must_have_the_fence_of_its_own_xadd() {
+async fn checker_rejects_hold_with_other_fence_than_granted() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.acquire(MINE, fence + 1);
@@ -196,7 +196,7 @@ async fn a_hold_must_have_the_fence_of_its_own_xadd() {
 }
 
 #[tokio::test]
-async fn an_id_with_four_digits_after_the_time_is_no_fence() {
+async fn checker_rejects_fence_from_overflowing_stream_id() {
     let (guard, fence) = lease().await;
     let (ms, number) = (fence / 1_000 - 1, fence % 1_000 + 1_000);
     let mut world = World::new();
@@ -210,7 +210,7 @@ async fn an_id_with_four_digits_after_the_time_is_no_fence() {
 }
 
 #[tokio::test]
-async fn a_fence_of_another_stream_is_not_counted() {
+async fn checker_rejects_fence_from_other_stream() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.take(MINE);
@@ -221,7 +221,7 @@ async fn a_fence_of_another_stream_is_not_counted() {
 }
 
 #[tokio::test]
-async fn a_claim_that_got_no_fence_may_get_one_by_a_script() {
+async fn script_can_supply_fence_after_plain_set() {
     for (script, arguments) in [
         ("acquire_without_queue", &[LOCK, FENCES, MINE, "5000", "1"][..]),
         ("next_fence", &[LOCK, FENCES, "1"]),
@@ -237,20 +237,20 @@ async fn a_claim_that_got_no_fence_may_get_one_by_a_script() {
 }
 
 #[tokio::test]
-async fn a_lease_is_handed_on_only_with_the_fences_of_its_grant() {
-    for (count, wrong) in [("2", &[][..]), ("1", &[NOT_GRANTED, NOT_STORED, NOT_COUNTED])] {
+async fn hand_off_must_use_fence_from_its_grant() {
+    for (count, violations) in [("2", &[][..]), ("1", &[NOT_GRANTED, NOT_STORED, NOT_COUNTED])] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
         // The first hold has the fencing token before this one.
         world.prepare_fence(fence - 1);
         world.send_script("acquire_without_queue", 2, &[LOCK, FENCES, MINE, "5000", count]);
         world.hold(0, &guard);
-        assert_violations(&world.observer, wrong);
+        assert_violations(&world.observer, violations);
     }
 }
 
 #[tokio::test]
-async fn two_holders_by_plain_commands_are_found() {
+async fn checker_finds_two_holders_from_plain_commands() {
     let ((first, low), (second, high)) = (lease().await, lease().await);
     let mut world = World::new();
     world.acquire(MINE, low);
@@ -260,12 +260,12 @@ async fn two_holders_by_plain_commands_are_found() {
     world.acquire(THEIRS, high);
     world
         .observer
-        .granted(1, second.lease(), Mode::Alone, world.now, world.now);
+        .granted(1, second.lease(), Mode::Exclusive, world.now, world.now);
     assert_violations(&world.observer, &["two holders at once"]);
 }
 
 #[tokio::test]
-async fn fences_by_plain_commands_that_go_back_are_found() {
+async fn checker_finds_decreasing_fence_from_plain_commands() {
     let ((first, low), (second, high)) = (lease().await, lease().await);
     let mut world = World::new();
     world.acquire(MINE, high);
@@ -276,11 +276,11 @@ async fn fences_by_plain_commands_that_go_back_are_found() {
     world.send(&["DEL", FENCES]);
     world.acquire(THEIRS, low);
     world.hold(1, &first);
-    assert_violations(&world.observer, &["fences do not grow"]);
+    assert_violations(&world.observer, &["fences do not increase"]);
 }
 
 #[tokio::test]
-async fn a_released_claim_is_no_hold_any_more() {
+async fn checker_rejects_hold_of_released_claim() {
     let delifeq: &[&str] = &["DELIFEQ", LOCK, MINE];
     let delex: &[&str] = &["DELEX", LOCK, "IFEQ", MINE];
     for (version, delete, is_released) in [
@@ -318,7 +318,7 @@ async fn a_released_claim_is_no_hold_any_more() {
 }
 
 #[tokio::test]
-async fn a_release_grants_the_lock_to_a_waiter() {
+async fn checker_accepts_grant_to_waiter_by_release() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.take(THEIRS);
@@ -336,50 +336,54 @@ async fn a_release_grants_the_lock_to_a_waiter() {
 }
 
 #[test]
-fn a_lock_that_was_taken_and_got_no_fence_must_not_be_left() {
+fn checker_rejects_leftover_lock_without_fence() {
     let mut world = World::new();
     world.take(MINE);
-    world.observer.nothing_left(&[&world.server], Duration::ZERO, world.now);
+    world
+        .observer
+        .check_leftovers(&[&world.server], Duration::ZERO, world.now);
     assert_violations(&world.observer, &["is left on s1"]);
     assert_eq!(world.observer.tally.late, 0);
 }
 
 #[test]
-fn a_lock_that_was_taken_after_the_last_release_of_a_shutdown_may_be_left() {
+fn checker_allows_lock_taken_after_shutdown() {
     let mut world = World::new();
     world.observer.shuts_down(0, Duration::ZERO);
     world.now = Duration::from_millis(1_500);
     world.send(&["DELIFEQ", LOCK, MINE]);
     world.take(MINE);
-    world.observer.nothing_left(&[&world.server], Duration::ZERO, world.now);
+    world
+        .observer
+        .check_leftovers(&[&world.server], Duration::ZERO, world.now);
     assert_violations(&world.observer, &[]);
     assert_eq!(world.observer.tally.late, 1);
 }
 
 #[test]
-fn what_belongs_to_waiters_must_have_a_time_to_live() {
+fn checker_rejects_wait_queue_without_ttl() {
     let gap = "lock:distributed-lock:gap:{0}:k0";
     let mut world = World::new();
     world.send(&["SET", gap, "1", "PX", "5000"]);
     world.make_fence();
     world
         .observer
-        .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
+        .check_ttls(&[&world.server], Duration::from_secs(5), world.now);
     assert_violations(&world.observer, &[]);
     world.send(&["SET", gap, "1"]);
     world.send(&["ZADD", QUEUE, "1", "x"]);
     world
         .observer
-        .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
+        .check_ttls(&[&world.server], Duration::from_secs(5), world.now);
     assert_violations(&world.observer, &["gap", "waiters"]);
 }
 
 #[test]
-fn an_unknown_command_or_a_lua_error_is_a_violation_even_if_the_script_goes_on() {
+fn unknown_commands_and_lua_errors_are_violations() {
     let mut world = World::new();
     world.send(&["GEOPOS", "a"]);
     assert_violations(&world.observer, &["unknown command 'GEOPOS'"]);
-    for (script, wrong) in [
+    for (script, violations) in [
         ("redis.pcall('GEOPOS', 'a') return 1", "unknown command 'GEOPOS'"),
         ("redis.pcall('SET', 'a', 1, 'SOON') return 1", "set: ERR syntax error"),
         ("redis.pcall('GET', nil)", "must be strings or integers"),
@@ -391,12 +395,12 @@ fn an_unknown_command_or_a_lua_error_is_a_violation_even_if_the_script_goes_on()
     ] {
         let mut world = World::new();
         world.send(&["EVAL", script, "0"]);
-        assert_violations(&world.observer, &[wrong]);
+        assert_violations(&world.observer, &[violations]);
     }
 }
 
 #[tokio::test]
-async fn a_claim_is_given_up_by_a_release_that_deletes_nothing() {
+async fn release_ends_claim_even_if_it_deletes_nothing() {
     let (guard, fence) = lease().await;
     // The release overtakes the acquire.
     let mut world = World::new();

@@ -45,7 +45,7 @@ impl World {
         for lock in locks {
             self.observer
                 .voted(0, lock.as_bytes(), claim.as_bytes(), fence..fence + 1, NOW);
-            if mode != Mode::Alone {
+            if mode != Mode::Exclusive {
                 self.observer.joined(lock.as_bytes(), claim.as_bytes());
             }
         }
@@ -67,19 +67,19 @@ impl World {
             world.store(machine, *mode, LATER);
             world.hold(machine, &guard().await, *mode, &[LOCK]);
         }
-        world.compare();
+        world.check_holders();
         world
     }
 
-    fn compare(&mut self) {
-        self.observer.compare(&[&self.server], NOW);
+    fn check_holders(&mut self) {
+        self.observer.check_holders(&[&self.server], NOW);
     }
 }
 
 fn value(machine: usize, mode: Mode) -> String {
     let claim = format!("token{machine} m{machine}\tf\t1");
     match mode {
-        Mode::Alone => claim,
+        Mode::Exclusive => claim,
         Mode::Shared => format!("{claim}\tshared"),
         Mode::Permits(count) => format!("{claim}\t{count}"),
     }
@@ -91,7 +91,7 @@ fn reserved(mode: Mode) -> String {
 }
 
 #[tokio::test]
-async fn claims_that_can_share_a_lock_may_hold_it_together() {
+async fn checker_allows_compatible_holders() {
     for modes in [
         &[Mode::Shared; 5][..],
         &[Mode::Permits(2), Mode::Permits(2)],
@@ -105,7 +105,7 @@ async fn claims_that_can_share_a_lock_may_hold_it_together() {
 }
 
 #[tokio::test]
-async fn one_holder_too_many_is_wrong() {
+async fn checker_rejects_more_holders_than_permits() {
     for modes in [
         [Mode::Permits(2); 3],
         [Mode::Permits(3), Mode::Permits(3), Mode::Permits(2)],
@@ -115,13 +115,13 @@ async fn one_holder_too_many_is_wrong() {
 }
 
 #[tokio::test]
-async fn holders_that_exclude_each_other_are_wrong() {
+async fn checker_rejects_conflicting_holders() {
     let mut world = World::new();
-    world.send(&["SET", LOCK, &value(0, Mode::Alone), "PX", "5000"]);
-    world.hold(0, &guard().await, Mode::Alone, &[LOCK]);
+    world.send(&["SET", LOCK, &value(0, Mode::Exclusive), "PX", "5000"]);
+    world.hold(0, &guard().await, Mode::Exclusive, &[LOCK]);
     world.hold(1, &guard().await, Mode::Shared, &[LOCK]);
     assert_violations(&world.observer, &["two holders at once"]);
-    world.compare();
+    world.check_holders();
     assert_violations(
         &world.observer,
         &[
@@ -136,7 +136,7 @@ async fn holders_that_exclude_each_other_are_wrong() {
 }
 
 #[tokio::test]
-async fn fences_grow_between_claims_that_exclude_each_other() {
+async fn checker_orders_fences_only_between_conflicting_holds() {
     let (first, second, third) = (guard().await, guard().await, guard().await);
     let mut world = World::new();
     // Two that share the lock may have their fencing tokens in any order.
@@ -145,90 +145,90 @@ async fn fences_grow_between_claims_that_exclude_each_other() {
         world.observer.ended(id, || NOW);
     }
     assert_violations(&world.observer, &[]);
-    world.hold(2, &second, Mode::Alone, &[LOCK]);
-    assert_violations(&world.observer, &["fences do not grow"]);
+    world.hold(2, &second, Mode::Exclusive, &[LOCK]);
+    assert_violations(&world.observer, &["fences do not increase"]);
 }
 
 #[tokio::test]
-async fn a_holder_whose_time_is_over_on_the_server_is_not_stored() {
+async fn checker_rejects_holder_that_expired_on_server() {
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.store(1, Mode::Shared, "1000");
     world.hold(0, &guard().await, Mode::Shared, &[LOCK]);
     world.hold(1, &guard().await, Mode::Shared, &[LOCK]);
-    world.compare();
+    world.check_holders();
     assert_violations(&world.observer, &["hold 1 of `k0` is valid"]);
 }
 
 #[tokio::test]
-async fn a_lease_on_several_locks_must_have_each_of_them() {
-    for (stored, wrong) in [
+async fn checker_requires_every_lock_of_multi_key_lease() {
+    for (stored, violations) in [
         (&[LOCK, OTHER_LOCK][..], &[][..]),
         (&[LOCK], &["hold 0 of `k1` is valid"]),
     ] {
         let guard = LockManager::in_memory().lock_all(["k0", "k1"]).acquire().await.unwrap();
         let mut world = World::new();
         for lock in stored {
-            world.send(&["SET", lock, &value(0, Mode::Alone), "PX", "5000"]);
+            world.send(&["SET", lock, &value(0, Mode::Exclusive), "PX", "5000"]);
         }
-        world.hold(0, &guard, Mode::Alone, &[LOCK, OTHER_LOCK]);
-        world.compare();
-        assert_violations(&world.observer, wrong);
+        world.hold(0, &guard, Mode::Exclusive, &[LOCK, OTHER_LOCK]);
+        world.check_holders();
+        assert_violations(&world.observer, violations);
     }
     let guard = LockManager::in_memory().lock_all(["k0", "k1"]).acquire().await.unwrap();
     let mut world = World::new();
-    world.hold(0, &guard, Mode::Alone, &[LOCK]);
+    world.hold(0, &guard, Mode::Exclusive, &[LOCK]);
     assert_violations(&world.observer, &["not granted by enough servers"]);
 }
 
 #[tokio::test]
-async fn a_reserved_lock_is_no_hold() {
-    for mode in [Mode::Alone, Mode::Shared] {
+async fn reserved_lock_does_not_count_as_hold() {
+    for mode in [Mode::Exclusive, Mode::Shared] {
         let mut world = World::new();
         world.send(&["SET", LOCK, &reserved(mode), "PX", "200"]);
         world.hold(0, &guard().await, mode, &[LOCK]);
-        world.compare();
+        world.check_holders();
         assert_violations(&world.observer, &["a valid lease is not stored"]);
     }
 }
 
 #[test]
-fn a_reserved_lock_may_be_left_for_a_moment() {
-    for (ttl, wrong) in [
+fn checker_allows_only_short_reservations() {
+    for (ttl, violations) in [
         ("10500", &[][..]),
         ("10501", &["`lock:k0` on s1 lives for Some(10501)", "`lock:k0` is left"]),
     ] {
-        for mode in [Mode::Alone, Mode::Shared] {
+        for mode in [Mode::Exclusive, Mode::Shared] {
             let mut world = World::new();
             world.send(&["SET", LOCK, &reserved(mode), "PX", ttl]);
             let servers = [&world.server];
-            world.observer.no_lock_forever(&servers, Duration::from_secs(5), NOW);
-            world.observer.nothing_left(&servers, Duration::ZERO, NOW);
-            assert_violations(&world.observer, wrong);
+            world.observer.check_ttls(&servers, Duration::from_secs(5), NOW);
+            world.observer.check_leftovers(&servers, Duration::ZERO, NOW);
+            assert_violations(&world.observer, violations);
         }
     }
 }
 
 #[test]
-fn holders_must_have_a_time_to_live_and_must_not_be_left() {
+fn checker_rejects_leftover_or_non_expiring_holder_set() {
     let second = Duration::from_secs(5);
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
-    world.observer.no_lock_forever(&[&world.server], second, NOW);
+    world.observer.check_ttls(&[&world.server], second, NOW);
     assert_violations(&world.observer, &[]);
     world.send(&["DEL", HOLDERS]);
     world.send(&["ZADD", HOLDERS, LATER, &value(0, Mode::Shared)]);
-    world.observer.no_lock_forever(&[&world.server], second, NOW);
+    world.observer.check_ttls(&[&world.server], second, NOW);
     assert_violations(&world.observer, &["holders:{0}:k0` on s1 lives for None"]);
 
     // The lock is left, and its holders belong to it.
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
-    world.observer.nothing_left(&[&world.server], Duration::ZERO, NOW);
+    world.observer.check_leftovers(&[&world.server], Duration::ZERO, NOW);
     assert_violations(&world.observer, &["`lock:k0` is left"]);
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.send(&["DEL", LOCK]);
-    world.observer.nothing_left(&[&world.server], Duration::ZERO, NOW);
+    world.observer.check_leftovers(&[&world.server], Duration::ZERO, NOW);
     assert_violations(&world.observer, &["holders:{0}:k0` is left"]);
 }

@@ -20,33 +20,33 @@ const END: Duration = Duration::from_secs(12);
 
 /// Lets `record` report requests to an observer. Returns the numbers of excused leftover locks and
 /// of violations.
-fn judged(tell: impl FnOnce(&mut Observer)) -> (u64, usize) {
+fn leftovers(record: impl FnOnce(&mut Observer)) -> (u64, usize) {
     let mut observer = Observer::new(1, false, false);
-    tell(&mut observer);
+    record(&mut observer);
     assert_eq!(observer.violations, Vec::<String>::new());
-    observer.nothing_left(&[&server_with(LOCK, CLAIM)], Duration::ZERO, END);
+    observer.check_leftovers(&[&server_with(LOCK, CLAIM)], Duration::ZERO, END);
     (observer.tally.late, observer.violations.len())
 }
 
 const ALLOWED: (u64, usize) = (1, 0);
-const WRONG: (u64, usize) = (0, 1);
+const VIOLATION: (u64, usize) = (0, 1);
 /// The time of the shutdown's last release.
-const CALLED: Duration = Duration::from_millis(11_510);
+const LAST_RELEASE: Duration = Duration::from_millis(11_510);
 
 #[test]
 fn only_grant_after_last_release_of_shutdown_may_remain() {
     // The machine that shuts down, the server and time of its last release, and the time of the grant.
     for (machine, release, granted, expected) in [
-        (Some(0), Some((0, CALLED)), ARRIVED, ALLOWED),
+        (Some(0), Some((0, LAST_RELEASE)), ARRIVED, ALLOWED),
         // The shutdown has stopped releasing too early, or has never released.
-        (Some(0), Some((0, BEGAN + ms(1_499))), ARRIVED, WRONG),
-        (Some(0), None, ARRIVED, WRONG),
-        (Some(0), Some((0, CALLED)), CALLED - ms(1), WRONG),
-        (None, Some((0, CALLED)), ARRIVED, WRONG),
-        (Some(1), Some((0, CALLED)), ARRIVED, WRONG),
-        (Some(0), Some((1, CALLED)), ARRIVED, WRONG),
+        (Some(0), Some((0, BEGAN + ms(1_499))), ARRIVED, VIOLATION),
+        (Some(0), None, ARRIVED, VIOLATION),
+        (Some(0), Some((0, LAST_RELEASE)), LAST_RELEASE - ms(1), VIOLATION),
+        (None, Some((0, LAST_RELEASE)), ARRIVED, VIOLATION),
+        (Some(1), Some((0, LAST_RELEASE)), ARRIVED, VIOLATION),
+        (Some(0), Some((1, LAST_RELEASE)), ARRIVED, VIOLATION),
     ] {
-        let told = judged(|observer| {
+        let found = leftovers(|observer| {
             if let Some(machine) = machine {
                 observer.shuts_down(machine, BEGAN);
             }
@@ -55,29 +55,29 @@ fn only_grant_after_last_release_of_shutdown_may_remain() {
             }
             observer.voted(0, LOCK, CLAIM, 1..2, granted);
         });
-        assert_eq!(told, expected, "{machine:?}, {release:?}, {granted:?}");
+        assert_eq!(found, expected, "{machine:?}, {release:?}, {granted:?}");
     }
 }
 
 #[tokio::test]
-async fn a_claim_whose_answer_came_is_never_late() {
+async fn checker_rejects_leftover_lock_of_completed_hold() {
     let guard = guard().await;
     let lease = guard.lease().clone();
-    let told = judged(|observer| {
+    let found = leftovers(|observer| {
         let fence = lease.fence().get();
         observer.voted(0, LOCK, CLAIM, fence..fence + 1, BEGAN - ms(5));
-        let hold = observer.granted(0, &lease, Mode::Alone, BEGAN - ms(9), BEGAN - ms(1));
+        let hold = observer.granted(0, &lease, Mode::Exclusive, BEGAN - ms(9), BEGAN - ms(1));
         observer.ended(hold, || BEGAN);
         observer.shuts_down(0, BEGAN);
-        observer.released(0, LOCK, CLAIM, true, CALLED);
+        observer.released(0, LOCK, CLAIM, true, LAST_RELEASE);
         observer.voted(0, LOCK, CLAIM, fence..fence + 1, ARRIVED);
     });
-    assert_eq!(told, WRONG);
+    assert_eq!(found, VIOLATION);
 }
 
 /// A run with links that are so slow towards the end that requests arrive after all processes have
 /// ended.
-fn with_a_slow_end(seed: u64) -> Plan {
+fn plan_with_slow_links(seed: u64) -> Plan {
     let mut plan = Plan::new(seed, 1);
     plan.beyond = false;
     plan.rates = vec![0];
@@ -94,17 +94,17 @@ fn with_a_slow_end(seed: u64) -> Plan {
 }
 
 #[test]
-fn a_shutdown_clears_up_behind_late_requests_as_long_as_it_can() {
-    let (mut unanswered, mut given_up) = (0, 0);
+fn shutdown_releases_locks_of_delayed_requests() {
+    let (mut unavailable, mut given_up) = (0, 0);
     for seed in 0..12 * SCALE {
-        let outcome = run_plan(&with_a_slow_end(seed), false);
+        let outcome = run_plan(&plan_with_slow_links(seed), false);
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
-        unanswered += outcome.tally.unavailable;
+        unavailable += outcome.tally.unavailable;
         given_up += outcome.tally.abandoned;
     }
     // Otherwise there was nothing to release.
     assert!(
-        unanswered > 4 * SCALE && given_up > 4 * SCALE,
-        "{unanswered} {given_up}"
+        unavailable > 4 * SCALE && given_up > 4 * SCALE,
+        "{unavailable} {given_up}"
     );
 }

@@ -1,4 +1,4 @@
-//! The rows, in the order of the table.
+//! The scenarios, in the order of the table.
 
 mod calls;
 mod handoff;
@@ -16,7 +16,7 @@ use crate::bench::Bench;
 
 pub(crate) use uncontended::own_keys;
 
-/// Measures the rows that run once, however many servers there are.
+/// Measures the scenarios that run once, however many servers there are.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
     uncontended::run(bench)?;
@@ -40,5 +40,5 @@ fn names<T>(variants: &[(&'static str, T)]) -> Vec<&'static str> {
 /// The client of the variant with this name.
 fn kind<T: Copy>(variants: &[(&'static str, T)], name: &str) -> Result<T> {
     let found = variants.iter().find(|(variant, _)| *variant == name);
-    found.map(|(_, kind)| *kind).context("a variant of this row")
+    found.map(|(_, kind)| *kind).context("a variant of this scenario")
 }

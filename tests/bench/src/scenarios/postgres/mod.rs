@@ -1,4 +1,4 @@
-//! Rows `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same
+//! Scenarios `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same
 //! client.
 
 mod advisory;
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use self::by_hand::{ByHand, Protocol};
 use crate::bench::{Bench, LIMIT, Measured};
-use crate::report::{Failures, Row};
+use crate::report::{Failures, Scenario};
 use crate::work::repeat_until;
 
 const OURS: &str = "ours";
@@ -40,21 +40,25 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let url = url(&server, proxy.as_ref());
     let version = server.sql("SHOW server_version");
     let major = server.sql("SHOW server_version_num").parse::<u32>()? / 10_000;
-    let row = |name: &str, what: &str| {
-        Row::new(&format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
+    let scenario = |name: &str, what: &str| {
+        Scenario::new(&format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
     };
 
     super::calls::postgres(bench, major)?;
-    payment::run(bench, row("payment", "one INSERT with an idempotency key"), &server)?;
-    let alone = row("uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+    payment::run(
+        bench,
+        scenario("payment", "one INSERT with an idempotency key"),
+        &server,
+    )?;
+    let alone = scenario("uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, alone, &url, 1)?;
-    let many = row("own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+    let many = scenario("own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
     own_keys(bench, many, &url, 64)?;
     for (name, what, tasks, keys) in advisory::CASES {
-        let row = row(name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
-        advisory::run(bench, row, &url, tasks, keys)?;
+        let scenario = scenario(name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+        advisory::run(bench, scenario, &url, tasks, keys)?;
     }
-    let handoff = row("handoff", "from a release to the body of another manager")
+    let handoff = scenario("handoff", "from a release to the body of another manager")
         .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
         .samples("ms from the start of the release to the body");
     let times = bench.steps(bench.size(500, 100), 6);
@@ -63,11 +67,11 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     // Nothing else must write from here on.
     server.set("autovacuum", "off");
     server.set("track_functions", "pl");
-    let waiting = row("waiters", "100 waiters in 20 managers").figures(&[("writes", "")]);
+    let waiting = scenario("waiters", "100 waiters in 20 managers").figures(&[("writes", "")]);
     once(bench, waiting, LIMIT, async || waiters(&server, &url).await)?;
     let time = bench.size(CHECKPOINT_PERIOD, Duration::from_secs(10));
     let what = format!("1,000 leases of 30 s, held for {} s", time.as_secs());
-    let renewal = row("renewal", &what).figures(&[("statements", "/s"), ("log", "GB/day")]);
+    let renewal = scenario("renewal", &what).figures(&[("statements", "/s"), ("log", "GB/day")]);
     once(bench, renewal, LIMIT + time, async || {
         renewals(&server, &url, time).await
     })
@@ -87,32 +91,39 @@ fn runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// These rows have no process that could be killed, so a call that hangs is cancelled.
+/// These scenarios have no process that could be killed, so a call that hangs is cancelled.
 async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     timeout(limit, work).await.context("did not finish in time")
 }
 
-/// Measures a row that has one round of the library alone.
-fn once(bench: &Bench, mut row: Row, limit: Duration, work: impl AsyncFn() -> Result<Measured>) -> Result<()> {
-    if !bench.wants(&row.name) {
+/// Measures a scenario that has one round of the library alone.
+fn once(
+    bench: &Bench,
+    mut scenario: Scenario,
+    limit: Duration,
+    work: impl AsyncFn() -> Result<Measured>,
+) -> Result<()> {
+    if !bench.wants(&scenario.name) {
         return Ok(());
     }
     // Its one round can take minutes.
-    bench.log(&format!("{}: {}", row.name, row.description));
-    bench.rounds(&mut row, 1, &[OURS], |_| runtime()?.block_on(within(limit, work()))?);
-    bench.finish(row)
+    bench.log(&format!("{}: {}", scenario.name, scenario.description));
+    bench.rounds(&mut scenario, 1, &[OURS], |_| {
+        runtime()?.block_on(within(limit, work()))?
+    });
+    bench.finish(scenario)
 }
 
-fn own_keys(bench: &Bench, row: Row, url: &str, tasks: usize) -> Result<()> {
-    if !bench.wants(&row.name) {
+fn own_keys(bench: &Bench, scenario: Scenario, url: &str, tasks: usize) -> Result<()> {
+    if !bench.wants(&scenario.name) {
         return Ok(());
     }
-    let mut row = row.base(BY_HAND).samples("µs for a call");
+    let mut scenario = scenario.base(BY_HAND).samples("µs for a call");
     let runtime = runtime()?;
     // All rounds use the same connections, because a new server process has cold caches.
     let connections = runtime.block_on(try_join_all((0..tasks).map(|_| ByHand::connect(url))))?;
     let locks = runtime.block_on(LockManager::connect(url));
-    bench.rounds(&mut row, bench.size(21, 2), &super::names(&VARIANTS), |variant| {
+    bench.rounds(&mut scenario, bench.size(21, 2), &super::names(&VARIANTS), |variant| {
         let protocol = super::kind(&VARIANTS, variant)?;
         let cycle = &async |id: usize| match (protocol, &locks) {
             (Some(protocol), _) => connections[id].cycle(protocol, id).await,
@@ -129,7 +140,7 @@ fn own_keys(bench: &Bench, row: Row, url: &str, tasks: usize) -> Result<()> {
         measured.figures.push(("calls", calls));
         Ok(measured)
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }
 
 async fn until_waiting(locks: &LockManager, key: &str, count: u64) -> Result<()> {
@@ -170,7 +181,7 @@ async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
             waiting.spawn(async move { manager.lock(KEY).wait(long).acquire().await });
         }
     }
-    // Only a transaction that writes, or locks a row, gets an id.
+    // Only a transaction that writes, or locks a scenario, gets an id.
     let next_id = || {
         server
             .sql("SELECT pg_snapshot_xmax(pg_current_snapshot())")

@@ -1,4 +1,4 @@
-//! Rows `one-key-*`, `processes-*` and `permits`: 64 tasks contend for one key.
+//! Scenarios `one-key-*`, `processes-*` and `permits`: 64 tasks contend for one key.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use crate::bench::{self, Bench, Measured, float};
 use crate::clients;
 use crate::clock::{self, micros};
-use crate::job::{Kind, Outcome, Task};
-use crate::report::{Failures, Row, statistics};
+use crate::protocol::{Kind, Outcome, Task};
+use crate::report::{Failures, Scenario, statistics};
 use crate::server::{Server, Usage};
 use crate::worker::Worker;
 
@@ -55,16 +55,16 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         } else {
             &[("ours", Kind::OursWithPermits)]
         };
-        measure(bench, Row::new(name, &what).base(variants[0].0), load, variants)?;
+        measure(bench, Scenario::new(name, &what).base(variants[0].0), load, variants)?;
     }
     Ok(())
 }
 
-fn measure(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, Kind)]) -> Result<()> {
-    if !bench.wants(&row.name) {
+fn measure(bench: &Bench, scenario: Scenario, load: Load, variants: &[(&'static str, Kind)]) -> Result<()> {
+    if !bench.wants(&scenario.name) {
         return Ok(());
     }
-    let mut row = row
+    let mut scenario = scenario
         .figures(&[
             ("acquired", "/s"),
             ("wait p50", "ms"),
@@ -88,13 +88,13 @@ fn measure(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, Kind)
         ..load
     };
     let rounds = if bench.rtt().is_some() { 1 } else { bench.size(3, 1) };
-    bench.rounds(&mut row, rounds, &super::names(variants), |variant| {
+    bench.rounds(&mut scenario, rounds, &super::names(variants), |variant| {
         let workers = prepared(&server, super::kind(variants, variant)?, load)?;
         let before = server.usage();
         let outcomes = together(workers)?;
         figures(&outcomes, server.usage().since(before), load)
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }
 
 /// Starts and warms up the workers, and empties the server.
@@ -131,7 +131,7 @@ fn figures(outcomes: &[Outcome], used: Usage, load: Load) -> Result<Measured> {
         failures.add(&outcome.failures);
     }
     let first = bodies.first().with_context(|| failures.to_string())?.0;
-    let last = bodies.iter().map(|body| body.1).max().context("somebody held it")?;
+    let last = bodies.iter().map(|body| body.1).max().context("no body has run")?;
     let wall = micros(first, last);
     let inside: f64 = bodies.iter().map(|(entered, left)| micros(*entered, *left)).sum();
     let holds = float(bodies.len() as u64);
@@ -168,11 +168,11 @@ fn figures(outcomes: &[Outcome], used: Usage, load: Load) -> Result<Measured> {
 mod tests {
 
     use super::{Load, figures};
-    use crate::job::Outcome;
+    use crate::protocol::Outcome;
     use crate::server::Usage;
 
     #[test]
-    fn use_and_fairness_follow_from_the_bodies() {
+    fn utilization_and_fairness_are_computed_from_bodies() {
         let process = |bodies: &[(u64, u64)]| Outcome {
             samples: vec![4000.0, 2000.0],
             bodies: bodies

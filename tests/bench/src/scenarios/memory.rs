@@ -1,4 +1,4 @@
-//! Rows `memory-*`: the client's heap for each lease that is held, for each caller that waits, and
+//! Scenarios `memory-*`: the client's heap for each lease that is held, for each caller that waits, and
 //! after a burst.
 
 use std::process::Command;
@@ -6,38 +6,38 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::bench::{Bench, Measured};
-use crate::report::Row;
+use crate::report::Scenario;
 
-/// Measures the rows, in processes of their own, because counting costs time.
+/// Measures the scenarios, in processes of their own, because counting costs time.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let (leases, waiters) = bench.size((100_000, 10_000), (10_000, 1_000));
-    let lease = Row::new("memory-lease", &format!("client heap for each of {leases} held leases"));
-    let waiter = Row::new(
+    let lease = Scenario::new("memory-lease", &format!("client heap for each of {leases} held leases"));
+    let waiter = Scenario::new(
         "memory-waiter",
         &format!("client heap for each of {waiters} waiting calls, one key"),
     )
     .note("With the task that waits, spawned on tokio, and its future.");
-    let burst = Row::new("memory-burst", &format!("after a burst of {leases} calls in all modes"))
+    let burst = Scenario::new("memory-burst", &format!("after a burst of {leases} calls in all modes"))
         .note("The latency is the median of single calls, against that before the burst.");
     let (bytes, latency) = (("bytes", "bytes"), ("latency", "× before"));
-    let rows = [
+    let scenarios = [
         (lease.figures(&[bytes]), "leases", leases),
         (waiter.figures(&[bytes]), "waiters", waiters),
         (burst.figures(&[bytes, latency]), "burst", leases),
     ];
-    for (row, what, count) in rows {
+    for (scenario, what, count) in scenarios {
         // The heap of an idle client does not depend on the round-trip time.
-        if bench.wants(&row.name) && bench.rtt().is_none() {
-            measure(bench, row, what, count)?;
+        if bench.wants(&scenario.name) && bench.rtt().is_none() {
+            measure(bench, scenario, what, count)?;
         }
     }
     Ok(())
 }
 
-fn measure(bench: &Bench, mut row: Row, what: &str, count: usize) -> Result<()> {
+fn measure(bench: &Bench, mut scenario: Scenario, what: &str, count: usize) -> Result<()> {
     let server = bench.server();
     let program = std::env::current_exe()?.with_file_name("lock-bench-memory");
-    bench.rounds(&mut row, 1, &["memory://", "redis://"], |variant| {
+    bench.rounds(&mut scenario, 1, &["memory://", "redis://"], |variant| {
         let url = match variant {
             "redis://" => server.url(),
             _ => variant.to_owned(),
@@ -52,5 +52,5 @@ fn measure(bench: &Bench, mut row: Row, what: &str, count: usize) -> Result<()> 
         let figures = figures.map(|(name, number)| Ok((name, number.parse()?)));
         Ok(Measured::of(&figures.collect::<Result<Vec<_>>>()?))
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }

@@ -8,7 +8,7 @@ use crate::report::Failures;
 
 /// The input of one worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct Workload {
     pub(crate) client: Kind,
     /// The URLs of the servers; several: a majority of them.
     pub(crate) servers: Vec<String>,
@@ -17,7 +17,7 @@ pub(crate) struct Job {
     pub(crate) task: Task,
 }
 
-impl Job {
+impl Workload {
     /// How much longer than on loopback a lock must be held, so that a new waiter has reached the
     /// server by then.
     pub(crate) fn time_to_enqueue(&self) -> Duration {

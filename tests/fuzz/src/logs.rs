@@ -11,8 +11,8 @@ use tracing::{Event, Metadata, Subscriber};
 pub(crate) fn during<T>(action: impl FnOnce() -> T) -> (T, String) {
     let text = Arc::new(Mutex::new(String::new()));
     let output = tracing::subscriber::with_default(Listener(Arc::clone(&text)), action);
-    let heard = std::mem::take(&mut *text.lock().unwrap_or_else(PoisonError::into_inner));
-    (output, heard)
+    let logs = std::mem::take(&mut *text.lock().unwrap_or_else(PoisonError::into_inner));
+    (output, logs)
 }
 
 struct Listener(Arc<Mutex<String>>);

@@ -1,11 +1,11 @@
 //! One server, and its messages with each claim.
 
-use super::{MOST, Phase, Redlock, Safeguard};
+use super::{MAX_CLAIMS, Phase, Redlock, Safeguard};
 use crate::{NOW, SKEW};
 
-/// What a member keeps.
+/// What a server keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Member {
+pub struct Server {
     /// The lock's key.
     pub key: Option<Key>,
     /// The fencing counter.
@@ -15,10 +15,10 @@ pub struct Member {
     /// It has ever lost its data.
     pub is_new: bool,
     /// One for each claim.
-    pub links: [Link; MOST],
+    pub links: [Link; MAX_CLAIMS],
 }
 
-/// The lock's key on one member.
+/// The lock's key on one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// The claim whose value it has.
@@ -30,14 +30,14 @@ pub struct Key {
 /// The messages between one claim and one server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Link {
-    /// An acquire that has not arrived yet; perhaps nobody waits for its answer any more.
+    /// An acquire that has not arrived yet; perhaps nobody waits for its reply any more.
     pub acquire: bool,
     /// The vote that the claim has received.
     pub vote: Option<Vote>,
-    /// The claim knows that it held the lock there when the member's counter was at its fencing
+    /// The claim knows that it held the lock there when the server's counter was at its fencing
     /// token or above.
     pub raised: bool,
-    /// The member has extended, in the present round of renewal.
+    /// The server has extended, in the present round of renewal.
     pub extended: bool,
     /// A release that has not arrived yet.
     pub release: bool,
@@ -52,14 +52,14 @@ pub enum Vote {
     Ahead(u8),
 }
 
-impl Member {
+impl Server {
     pub(super) fn new(counter: u8) -> Self {
         Self {
             key: None,
             counter,
             restarted: None,
             is_new: false,
-            links: [Link::default(); MOST],
+            links: [Link::default(); MAX_CLAIMS],
         }
     }
 
@@ -106,7 +106,7 @@ impl Member {
         }
     }
 
-    /// Whether the key may be gone by the member's own clock, which may be fast.
+    /// Whether the key may be gone by the server's own clock, which may be fast.
     pub(super) fn may_expire(&self, ttl: u8) -> bool {
         self.key.is_some_and(|key| NOW + SKEW >= key.armed + ttl)
     }
@@ -132,7 +132,7 @@ impl Member {
 impl Link {
     /// Clears the fields that the claim no longer reads.
     pub(super) fn settle(&mut self, phase: Phase) {
-        if !matches!(phase, Phase::Asking { .. }) {
+        if !matches!(phase, Phase::Acquiring { .. }) {
             self.vote = None;
         }
         self.raised &= matches!(phase, Phase::Raising { .. });

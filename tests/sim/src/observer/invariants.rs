@@ -7,7 +7,7 @@ use crate::server::Server;
 use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, lock_of_holders};
 
 /// The time for which a shutdown continues to release claims whose requests got no reply.
-const LAST_CALL: Duration = Duration::from_millis(1_500);
+const RELEASE_PERIOD: Duration = Duration::from_millis(1_500);
 /// For how many ms a lock without a holder may be kept for a waiter: as long as its position lasts,
 /// which is 1.5 s plus two round trips. A reply counts for up to 4.5 s.
 const RESERVED_MS: i64 = 1_500 + 2 * 4_500;
@@ -15,7 +15,7 @@ const RESERVED_MS: i64 = 1_500 + 2 * 4_500;
 impl Observer {
     /// Checks a new hold: the servers have granted it, no conflicting holder is active, and its
     /// fencing token is above those of all earlier conflicting holds.
-    pub(super) fn judge_grant(&mut self, new: &Hold, at: Duration) {
+    pub(super) fn check_grant(&mut self, new: &Hold, at: Duration) {
         let id = self.holds.len();
         if new.value.is_none() {
             self.violation(
@@ -24,7 +24,7 @@ impl Observer {
             );
         }
         if new.valid_until <= at {
-            self.violation(at, &format!("hold {id} was over when it was given out"));
+            self.violation(at, &format!("hold {id} had expired when it was granted"));
         }
         let mut joins = false;
         for other in 0..id {
@@ -32,7 +32,7 @@ impl Observer {
             let Some(key) = old.common_key(new).cloned() else {
                 continue;
             };
-            let covered = self.allowance.covers(old.asked.min(new.asked), at);
+            let covered = self.allowance.covers(old.requested.min(new.requested), at);
             let (is_claimed, is_compatible) = (old.is_claimed(at), old.is_compatible(new));
             joins |= is_claimed && is_compatible;
             if old.fence >= new.fence && !old.mode.is_compatible(new.mode) {
@@ -40,7 +40,7 @@ impl Observer {
                     "hold {id} of `{key}` has fence {}, and hold {other}, which was granted before it, {}",
                     new.fence, old.fence
                 );
-                self.either(covered, at, "fences do not grow", &text);
+                self.either(covered, at, "fences do not increase", &text);
             }
             if is_claimed && !is_compatible {
                 let text = format!("holds {other} and {id} of `{key}`");
@@ -61,7 +61,7 @@ impl Observer {
 
     /// Checks that a process is told when its leases expire. It must run inside the process's
     /// runtime, once in each `step`.
-    pub fn look(&mut self, machine: usize, now: Duration, step: Duration) {
+    pub fn check_leases(&mut self, machine: usize, now: Duration, step: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
             if hold.machine != machine || hold.lost.is_some() {
@@ -93,7 +93,7 @@ impl Observer {
 
     /// Checks that no active holds conflict, that no semaphore is exceeded, and that a quorum
     /// stores each active hold.
-    pub fn compare(&mut self, servers: &[&Server], now: Duration) {
+    pub fn check_holders(&mut self, servers: &[&Server], now: Duration) {
         let claimed: Vec<_> = (0..self.holds.len())
             .filter(|id| self.holds[*id].lease.is_some() && self.holds[*id].is_claimed(now))
             .collect();
@@ -144,7 +144,7 @@ impl Observer {
             holders.iter().any(|holder| Some(&holder.claim) == hold.value.as_ref())
         };
         let stored = servers.iter().filter(is_stored).count();
-        if stored + self.allowance.forgot(hold.asked) < self.quorum {
+        if stored + self.allowance.forgot(hold.requested) < self.quorum {
             let text = format!(
                 "hold {id} of `{key}` is valid until {:?}, and {stored} servers have it",
                 hold.valid_until
@@ -154,7 +154,7 @@ impl Observer {
     }
 
     /// Checks that a quorum knows each new fencing token, so that every later majority includes it.
-    pub fn count_fences(&mut self, servers: &[&Server], now: Duration) {
+    pub fn check_fences(&mut self, servers: &[&Server], now: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
             if std::mem::replace(&mut hold.is_counted, true) {
@@ -170,7 +170,7 @@ impl Observer {
             };
             let (count, forgot) = (
                 servers.iter().filter(counted).count(),
-                self.allowance.forgot(hold.asked),
+                self.allowance.forgot(hold.requested),
             );
             if count + forgot < self.quorum {
                 let text = format!(
@@ -185,7 +185,7 @@ impl Observer {
 
     /// Checks that no lock or holder set outlives the longest ttl, that reservations are short, and
     /// that wait queues expire.
-    pub fn no_lock_forever(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
+    pub fn check_ttls(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
         if self.allowance.is_beyond() {
             // If a clock goes back, its keys live longer.
             return;
@@ -219,7 +219,7 @@ impl Observer {
     /// - locks of a request that arrived after a shutdown had released its claim for the last time;
     /// - a lock that went to a waiter whose process was killed;
     /// - a lock that is reserved for a waiter, because that ends soon.
-    pub fn nothing_left(&mut self, servers: &[&Server], since: Duration, now: Duration) {
+    pub fn check_leftovers(&mut self, servers: &[&Server], since: Duration, now: Duration) {
         for (index, server) in servers.iter().enumerate() {
             for (name, value, left) in server.keys(now) {
                 let is_wrong = if let Some(lock) = lock_of_holders(name) {
@@ -251,13 +251,13 @@ impl Observer {
         }
     }
 
-    /// Whether a lock may be left for the claim (see [`nothing_left`](Self::nothing_left)).
+    /// Whether a lock may be left for the claim (see [`check_leftovers`](Self::nothing_left)).
     fn may_stay(&mut self, server: usize, lock: &[u8], claim: &[u8], since: Duration, now: Duration) -> bool {
         let granted = self.votes.last(lock, claim);
         if self.quorum > 1 && granted.is_some_and(|granted| granted < since) || self.died_waiting(claim) {
             return true;
         }
-        let is_late = self.came_after_last_call(server, lock, claim);
+        let is_late = self.came_after_last_release(server, lock, claim);
         if is_late {
             self.tally.late += 1;
             self.trace.add(
@@ -270,12 +270,12 @@ impl Observer {
 
     /// Whether the claim got the lock by a request that arrived after its manager had released the
     /// claim at the end of its shutdown. The manager can do no more, and the lock expires.
-    fn came_after_last_call(&self, server: usize, lock: &[u8], claim: &[u8]) -> bool {
+    fn came_after_last_release(&self, server: usize, lock: &[u8], claim: &[u8]) -> bool {
         let Some(released) = self.votes.came_after_release(server, lock, claim) else {
             return false;
         };
         self.shutdowns.iter().any(|(machine, began)| {
-            claim.ends_with(format!(" m{machine}").as_bytes()) && *began + LAST_CALL <= released
+            claim.ends_with(format!(" m{machine}").as_bytes()) && *began + RELEASE_PERIOD <= released
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A row's variants, and their figures in each round.
+//! A scenario's variants, and their figures in each round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const SAMPLES: usize = 2000;
 
 /// One workload, which each variant runs.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct Scenario {
     /// The name for files and for `--only`.
     pub(crate) name: String,
     pub(crate) description: String,
@@ -42,30 +42,30 @@ pub(crate) struct Variant {
     pub(crate) failures: Failures,
 }
 
-impl Row {
-    pub(crate) fn new(name: &str, description: &str) -> Row {
-        Row {
+impl Scenario {
+    pub(crate) fn new(name: &str, description: &str) -> Scenario {
+        Scenario {
             name: name.to_owned(),
             description: description.to_owned(),
-            ..Row::default()
+            ..Scenario::default()
         }
     }
 
-    pub(crate) fn base(mut self, variant: &str) -> Row {
+    pub(crate) fn base(mut self, variant: &str) -> Scenario {
         self.base = Some(variant.to_owned());
         self
     }
 
-    pub(crate) fn figures(mut self, figures: &[(&'static str, &'static str)]) -> Row {
+    pub(crate) fn figures(mut self, figures: &[(&'static str, &'static str)]) -> Scenario {
         self.figures.extend(figures);
         self
     }
 
-    pub(crate) fn samples(self, samples: &'static str) -> Row {
-        Row { samples, ..self }
+    pub(crate) fn samples(self, samples: &'static str) -> Scenario {
+        Scenario { samples, ..self }
     }
 
-    pub(crate) fn note(mut self, text: impl Into<String>) -> Row {
+    pub(crate) fn note(mut self, text: impl Into<String>) -> Scenario {
         self.notes.push(text.into());
         self
     }

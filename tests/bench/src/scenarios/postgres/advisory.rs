@@ -1,4 +1,4 @@
-//! Rows `postgres-advisory-*`: one transaction under `pg_advisory_xact_lock`, and the same
+//! Scenarios `postgres-advisory-*`: one transaction under `pg_advisory_xact_lock`, and the same
 //! transaction tied to a lease, as the guide writes it.
 
 use std::time::Instant;
@@ -11,7 +11,7 @@ use tokio_postgres::{Client, NoTls, Statement};
 
 use super::{OURS, runtime, within};
 use crate::bench::{Bench, LIMIT, Measured};
-use crate::report::{Failures, Row};
+use crate::report::{Failures, Scenario};
 use crate::work::repeat_until;
 
 pub(super) const TABLE: &str = "SET ROLE shop;
@@ -20,7 +20,7 @@ pub(super) const TABLE: &str = "SET ROLE shop;
 
 const ADVISORY: &str = "pg_advisory_xact_lock";
 
-/// The name of each row, what it measures, and its numbers of tasks and of keys.
+/// The name of each scenario, what it measures, and its numbers of tasks and of keys.
 pub(super) const CASES: [(&str, &str, usize, i64); 3] = [
     ("advisory-one-task", "a locked transaction, one task", 1, 1),
     (
@@ -72,16 +72,16 @@ impl Session {
     }
 }
 
-pub(super) fn run(bench: &Bench, row: Row, url: &str, tasks: usize, keys: i64) -> Result<()> {
-    if !bench.wants(&row.name) {
+pub(super) fn run(bench: &Bench, scenario: Scenario, url: &str, tasks: usize, keys: i64) -> Result<()> {
+    if !bench.wants(&scenario.name) {
         return Ok(());
     }
-    let mut row = row.base(ADVISORY).samples("µs for a transaction");
+    let mut scenario = scenario.base(ADVISORY).samples("µs for a transaction");
     let runtime = runtime()?;
     // The manager connects first, because it creates the function that the sessions prepare.
     let locks = runtime.block_on(LockManager::connect(url))?;
     let sessions = runtime.block_on(try_join_all((0..tasks).map(|_| Session::connect(url))))?;
-    bench.rounds(&mut row, bench.size(7, 2), &[ADVISORY, OURS], |variant| {
+    bench.rounds(&mut scenario, bench.size(7, 2), &[ADVISORY, OURS], |variant| {
         let cycle = &async |session: &Session, id: i64| match variant {
             ADVISORY => session.with_advisory_lock(id).await,
             _ => session.with_lease(&locks, id).await,
@@ -97,5 +97,5 @@ pub(super) fn run(bench: &Bench, row: Row, url: &str, tasks: usize, keys: i64) -
         measured.figures.push(("calls", calls));
         Ok(measured)
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }

@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 
 use crate::bench::{self, Bench, Measured, float};
 use crate::clock;
-use crate::job::{Kind, Outcome, Task};
-use crate::report::Row;
+use crate::protocol::{Kind, Outcome, Task};
+use crate::report::Scenario;
 use crate::server::Server;
 
 const NAME: &str = "renewal";
@@ -15,7 +15,7 @@ const OURS: &str = "ours";
 const EACH: &str = "one EVALSHA each, 1024 tasks";
 const TTL: Duration = Duration::from_secs(30);
 /// The number of leases in each sample.
-const LOOKED_AT: u32 = 500;
+const SAMPLE_SIZE: u32 = 500;
 
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     if !bench.wants(NAME) {
@@ -25,7 +25,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     // Acquiring a thousand leases takes four round trips.
     let leases = 1000 * bench.steps(bench.size(100, 20), 4);
     let seconds = bench.size(31, 11);
-    let mut row = Row::new(NAME, &format!("{leases} held leases, ttl 30 s"))
+    let mut scenario = Scenario::new(NAME, &format!("{leases} held leases, ttl 30 s"))
         .base(EACH)
         .figures(&[
             ("client CPU", "µs/renewal"),
@@ -35,11 +35,11 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
             ("least left", "s"),
         ])
         .note("A lease is late if it is lost, causes a warning, or has less than ttl × (2/3 – 1/10) left in a sample.");
-    bench.rounds(&mut row, 1, &[EACH, OURS], |variant| match variant {
+    bench.rounds(&mut scenario, 1, &[EACH, OURS], |variant| match variant {
         EACH => each(&server, leases),
         _ => held(&server, leases, seconds),
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }
 
 fn each(server: &Server, leases: u32) -> Result<Measured> {
@@ -71,11 +71,11 @@ fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {
     let mut connection = redis::Client::open(server.redis.url())?.get_connection()?;
     while clock::micros(begin, clock::now()) / 1e6 < float(seconds) - 1.0 {
         std::thread::sleep(Duration::from_millis(500));
-        let mut look = redis::pipe();
-        for _ in 0..LOOKED_AT {
-            look.cmd("PTTL").arg(crate::clients::name(fastrand::u32(0..leases)));
+        let mut sample = redis::pipe();
+        for _ in 0..SAMPLE_SIZE {
+            sample.cmd("PTTL").arg(crate::clients::name(fastrand::u32(0..leases)));
         }
-        let left: Vec<i64> = look.query(&mut connection)?;
+        let left: Vec<i64> = sample.query(&mut connection)?;
         for left in left {
             let left = left as f64 / 1e3;
             seen += u32::from(left < late);

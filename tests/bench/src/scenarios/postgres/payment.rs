@@ -14,7 +14,7 @@ use sqlx::{Executor, PgConnection, PgPool, query, query_scalar};
 
 use super::{OURS, runtime, url, within};
 use crate::bench::{Bench, LIMIT, Measured};
-use crate::report::Row;
+use crate::report::Scenario;
 
 const RTT: Duration = Duration::from_millis(20);
 const UNPROTECTED: &str = "unprotected";
@@ -23,11 +23,11 @@ const TABLES: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial PR
     CREATE TABLE idempotency_keys (id bigint PRIMARY KEY, cents bigint, receipt bigint)";
 const PAYMENTS: u32 = 20;
 
-pub(super) fn run(bench: &Bench, row: Row, server: &PostgresServer) -> Result<()> {
-    if !bench.wants(&row.name) {
+pub(super) fn run(bench: &Bench, scenario: Scenario, server: &PostgresServer) -> Result<()> {
+    if !bench.wants(&scenario.name) {
         return Ok(());
     }
-    let mut row = (row.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
+    let mut scenario = (scenario.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
         .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.");
     server.sql(TABLES);
     let (proxy, runtime, last_id) = (Proxy::with_rtt(server.port(), RTT), runtime()?, Cell::new(0));
@@ -35,27 +35,32 @@ pub(super) fn run(bench: &Bench, row: Row, server: &PostgresServer) -> Result<()
     let options = PgPoolOptions::new().min_connections(3).max_connections(3);
     let pool = runtime.block_on(options.test_before_acquire(false).connect(&url(server, Some(&proxy))))?;
     let locks = runtime.block_on(LockManager::builder().sqlx_pool(&pool).connect())?;
-    bench.rounds(&mut row, bench.size(7, 2), &[UNPROTECTED, BY_HAND, OURS], |variant| {
-        let pay = async || {
-            last_id.set(last_id.get() + 1);
-            match variant {
-                UNPROTECTED => unprotected(&pool).await,
-                BY_HAND => by_hand(&pool, last_id.get()).await,
-                _ => ours(&locks, &pool, last_id.get(), 500).await,
-            }
-        };
-        let measure = async {
-            let mut connection = pool.acquire().await?;
-            let round_trip = mean_ms(async || Ok(connection.execute("SELECT 1").await?)).await?;
-            drop(connection);
-            // Each connection prepares its statements once.
-            mean_ms(&pay).await?;
-            let time = mean_ms(&pay).await?;
-            Ok(Measured::of(&[("time", time), ("round trips", time / round_trip)]))
-        };
-        runtime.block_on(within(LIMIT, measure))?
-    });
-    bench.finish(row)
+    bench.rounds(
+        &mut scenario,
+        bench.size(7, 2),
+        &[UNPROTECTED, BY_HAND, OURS],
+        |variant| {
+            let pay = async || {
+                last_id.set(last_id.get() + 1);
+                match variant {
+                    UNPROTECTED => unprotected(&pool).await,
+                    BY_HAND => by_hand(&pool, last_id.get()).await,
+                    _ => ours(&locks, &pool, last_id.get(), 500).await,
+                }
+            };
+            let measure = async {
+                let mut connection = pool.acquire().await?;
+                let round_trip = mean_ms(async || Ok(connection.execute("SELECT 1").await?)).await?;
+                drop(connection);
+                // Each connection prepares its statements once.
+                mean_ms(&pay).await?;
+                let time = mean_ms(&pay).await?;
+                Ok(Measured::of(&[("time", time), ("round trips", time / round_trip)]))
+            };
+            runtime.block_on(within(LIMIT, measure))?
+        },
+    );
+    bench.finish(scenario)
 }
 
 async fn mean_ms<T>(mut call: impl AsyncFnMut() -> Result<T>) -> Result<f64> {

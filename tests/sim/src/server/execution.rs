@@ -8,7 +8,7 @@ use super::{SessionId, StreamId};
 
 /// A command or script that a server has executed.
 #[derive(Debug, Clone)]
-pub struct Done {
+pub struct Execution {
     /// The true time.
     pub at: Duration,
     /// The connection that sent it.
@@ -43,7 +43,7 @@ pub enum Write {
     Message(Vec<u8>),
 }
 
-/// The parts of a [`Done`] that are collected while the request runs.
+/// The parts of a [`Execution`] that are collected while the request runs.
 #[derive(Default)]
 pub(super) struct Log {
     pub(super) writes: Vec<Write>,

@@ -2,7 +2,7 @@
 //! must return only what a server has sent.
 #![no_main]
 
-mod heard;
+mod logs;
 mod paused;
 mod reply;
 mod server;
@@ -39,7 +39,7 @@ fuzz_target!(|data: &[u8]| {
     let steps: [u8; 2] = data.arbitrary().unwrap_or_default();
     let server = Server::new(data.take_rest());
     // With a subscriber, the events' fields are formatted too.
-    let (_, _) = heard::during(|| paused::run(session(url, replicas, steps, &server)));
+    let (_, _) = logs::during(|| paused::run(session(url, replicas, steps, &server)));
 });
 
 /// Errors are fine. Only a panic or a hang is a failure.
@@ -72,8 +72,8 @@ async fn inspect(locks: &LockManager, server: &Server) -> Result<(), LockError> 
     };
     assert!(!holder.token().contains(' '));
     assert!(
-        server.has_said(|bytes| String::from_utf8_lossy(bytes).trim_end_matches(' ') == shown.trim_end_matches(' ')),
-        "no server said so: {holder:?}"
+        server.has_sent(|bytes| String::from_utf8_lossy(bytes).trim_end_matches(' ') == shown.trim_end_matches(' ')),
+        "no server has sent this: {holder:?}"
     );
     let _ = holder.remaining();
     Ok(())

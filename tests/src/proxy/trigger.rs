@@ -2,16 +2,16 @@
 
 /// Triggers a fault at the n-th request that contains some bytes.
 #[derive(Debug)]
-pub(super) struct Aim {
+pub(super) struct Trigger {
     /// How many such requests are still to come, this one included.
     left: usize,
     bytes: Vec<u8>,
-    pub(super) then: Then,
+    pub(super) fault: Fault,
 }
 
 /// The fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Then {
+pub(super) enum Fault {
     /// Cuts the connection instead of forwarding the reply.
     LoseReply,
     /// The same, and freezes the proxy.
@@ -20,13 +20,13 @@ pub(super) enum Then {
     FreezeBefore,
 }
 
-impl Aim {
+impl Trigger {
     /// Requests are counted from 1.
-    pub(super) fn at(number: usize, bytes: &str, then: Then) -> Aim {
-        Aim {
+    pub(super) fn at(number: usize, bytes: &str, fault: Fault) -> Trigger {
+        Trigger {
             left: number,
             bytes: bytes.as_bytes().to_vec(),
-            then,
+            fault,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Rows `calls-*` and `postgres-calls-*`: each kind of annotated call, and with `--baseline` the
+//! Scenarios `calls-*` and `postgres-calls-*`: each kind of annotated call, and with `--baseline` the
 //! same calls with another revision of the library.
 
 use std::time::Duration;
@@ -9,13 +9,13 @@ use lock_tests::Proxy;
 
 use crate::bench::{self, Bench, Measured, float};
 use crate::calls::{self, Call, Measurement, Plan};
-use crate::job::{Kind, Task};
-use crate::report::{Failures, Row};
+use crate::protocol::{Kind, Task};
+use crate::report::{Failures, Scenario};
 use crate::server::Server;
 
 const OURS: &str = "ours";
 const BASELINE: &str = "baseline";
-/// They run in the row `calls-retry`.
+/// They run in the scenario `calls-retry`.
 const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
 
 /// The name, the function, the number of processes, the tasks in each, and the round-trip time in
@@ -40,17 +40,17 @@ const CASES: [Case; 13] = [
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     for case @ (name, call, ..) in CASES {
-        let mut row = row(bench, &format!("calls-{name}"), case);
-        if !bench.wants(&row.name) {
+        let mut scenario = scenario(bench, &format!("calls-{name}"), case);
+        if !bench.wants(&scenario.name) {
             continue;
         }
         let server = Server::start(rtt(bench, case));
         // The server's time would include the warm-up of a job worker.
         if call != Call::Job {
-            row = row.figures(&[("server CPU", "µs/call")]);
+            scenario = scenario.figures(&[("server CPU", "µs/call")]);
         }
         let peers = super::names(if name == "retry" { &PEERS } else { &[] });
-        compare(bench, case, row, peers, |variant| {
+        compare(bench, case, scenario, peers, |variant| {
             if let Ok(peer) = super::kind(&PEERS, variant) {
                 let (outcome, _) = bench::once(&server, peer, Task::Sequential { warm: 2, cycles: 25 })?;
                 let time = float(outcome.wall) / 1e6 / bench::count(&outcome);
@@ -67,8 +67,8 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
 
 pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
     for case @ (name, ..) in CASES {
-        let row = row(bench, &format!("postgres-calls-{name}-{major}"), case);
-        if !bench.wants(&row.name) {
+        let scenario = scenario(bench, &format!("postgres-calls-{name}-{major}"), case);
+        if !bench.wants(&scenario.name) {
             continue;
         }
         // Each revision gets its own server, because their schemas may differ.
@@ -78,7 +78,7 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
             let proxy = rtt(bench, case).map(|rtt| Proxy::with_rtt(server.port(), rtt));
             (super::postgres::url(&server, proxy.as_ref()), proxy, server)
         });
-        compare(bench, case, row, Vec::new(), |variant| {
+        compare(bench, case, scenario, Vec::new(), |variant| {
             let (url, ..) = &servers[usize::from(variant == OURS)];
             Ok(figures(&measure(bench, variant, case, url.clone(), || ())?))
         })?;
@@ -92,22 +92,22 @@ fn rtt(bench: &Bench, (.., milliseconds): Case) -> Option<Duration> {
         .or((milliseconds > 0).then(|| Duration::from_millis(milliseconds)))
 }
 
-fn row(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case) -> Row {
+fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case) -> Scenario {
     let rtt = rtt(bench, case).unwrap_or_default();
-    let mut row = Row::new(name, &format!("{processes} × {tasks} tasks at {rtt:?}"));
+    let mut scenario = Scenario::new(name, &format!("{processes} × {tasks} tasks at {rtt:?}"));
     if let Some(revision) = bench.baseline() {
-        row = row.base(BASELINE).note(format!("The baseline is {revision}."));
+        scenario = scenario.base(BASELINE).note(format!("The baseline is {revision}."));
     }
     if tasks == 1 {
-        row = row.figures(&[("time", "ms")]);
+        scenario = scenario.figures(&[("time", "ms")]);
     }
-    row.figures(&[("calls", "/s"), ("p99", "ms")])
+    scenario.figures(&[("calls", "/s"), ("p99", "ms")])
 }
 
 fn compare(
     bench: &Bench,
     (.., milliseconds): Case,
-    mut row: Row,
+    mut scenario: Scenario,
     mut variants: Vec<&'static str>,
     run: impl FnMut(&'static str) -> Result<Measured>,
 ) -> Result<()> {
@@ -115,8 +115,8 @@ fn compare(
     variants.extend(bench.baseline().map(|_| BASELINE));
     // On loopback, the ratios of single rounds vary by a fifth.
     let rounds = if milliseconds > 0 { 3 } else { 7 };
-    bench.rounds(&mut row, bench.size(rounds, 2), &variants, run);
-    bench.finish(row)
+    bench.rounds(&mut scenario, bench.size(rounds, 2), &variants, run);
+    bench.finish(scenario)
 }
 
 fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl FnOnce()) -> Result<Measurement> {

@@ -3,21 +3,21 @@
 use anyhow::Result;
 
 use crate::bench::{self, Bench};
-use crate::job::{Kind, Task};
-use crate::report::Row;
+use crate::protocol::{Kind, Task};
+use crate::report::Scenario;
 use crate::server::Server;
 
 const NAME: &str = "redlock";
 const RAW: &str = "raw redis, waits for all servers";
 const OURS: &str = "ours, annotated";
-const OURS_HUNG: &str = "ours, one server hangs";
+const OURS_PAUSED: &str = "ours, one server paused";
 const VARIANTS: [(&str, Kind); 6] = [
     (RAW, Kind::Raw),
     (OURS, Kind::Ours),
-    (OURS_HUNG, Kind::Ours),
+    (OURS_PAUSED, Kind::Ours),
     ("rslock", Kind::Rslock),
-    ("raw redis, one server hangs", Kind::Raw),
-    ("rslock, one server hangs", Kind::Rslock),
+    ("raw redis, one server paused", Kind::Raw),
+    ("rslock, one server paused", Kind::Rslock),
 ];
 
 pub(crate) fn run(bench: &Bench) -> Result<()> {
@@ -25,29 +25,29 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         return Ok(());
     }
     let servers = (0..5).map(|_| bench.server()).collect::<Vec<_>>();
-    let mut row = Row::new(NAME, "Redlock with 5 servers")
+    let mut scenario = Scenario::new(NAME, "Redlock with 5 servers")
         .base(RAW)
         .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
         .samples("µs for a call");
     let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3000, 1000), 2));
     let mut round = 0;
-    bench.rounds(&mut row, bench.size(5, 1), &super::names(&VARIANTS), |variant| {
+    bench.rounds(&mut scenario, bench.size(5, 1), &super::names(&VARIANTS), |variant| {
         let kind = super::kind(&VARIANTS, variant)?;
-        let hung = variant.contains("hangs");
+        let is_paused = variant.contains("paused");
         // A client that waits for all servers runs into its timeout on every call.
-        let cycles = if hung && kind != Kind::Ours { 2 } else { cycles };
+        let cycles = if is_paused && kind != Kind::Ours { 2 } else { cycles };
         servers.iter().for_each(Server::clear);
         let mut worker = bench::start(&servers, kind, Task::Sequential { warm, cycles })?;
         worker.ready()?;
         // Pause a different server in each round.
         let broken = &servers[round % servers.len()].redis;
         round += usize::from(variant == RAW);
-        if hung {
+        if is_paused {
             broken.pause();
         }
         let outcome = worker.go(crate::clock::now()).and_then(|()| worker.outcome());
         broken.resume();
         Ok(bench::latency(&outcome?))
     });
-    bench.finish(row)
+    bench.finish(scenario)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::log::Event;
 
 /// A job's key, and its position among the jobs of that key, counted from 1.
-pub(crate) type Call = (u32, u32);
+pub(crate) type JobId = (u32, u32);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
@@ -27,7 +27,7 @@ pub(crate) struct Findings {
 
 /// The state of one key's jobs at a point in the log.
 #[derive(Default)]
-struct Lane {
+struct KeyState {
     /// The job that is running, and its worker.
     open: Option<(u32, u32)>,
     /// The worker that last completed each job.
@@ -38,27 +38,27 @@ struct Lane {
 
 /// `calls` has the number of jobs for each key. `poison` has the jobs that always fail or crash
 /// their worker: they run several times, and need not complete.
-pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<Call>) -> Findings {
+pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<JobId>) -> Findings {
     let mut findings = Findings::default();
-    let mut lanes: HashMap<u32, Lane> = HashMap::new();
+    let mut states: HashMap<u32, KeyState> = HashMap::new();
     let mut killed: HashSet<u32> = HashSet::new();
-    let mut begun_poison: HashSet<Call> = HashSet::new();
+    let mut begun_poison: HashSet<JobId> = HashSet::new();
     for event in events {
         match *event {
-            Event::Killed { life } => {
-                killed.insert(life);
-                for (key, lane) in &mut lanes {
-                    if let Some((number, _)) = lane.open.take_if(|(_, by)| *by == life) {
+            Event::Killed { worker } => {
+                killed.insert(worker);
+                for (key, state) in &mut states {
+                    if let Some((number, _)) = state.open.take_if(|(_, by)| *by == worker) {
                         findings.interrupted += u64::from(!poison.contains(&(*key, number)));
                     }
                 }
             }
-            Event::Started { key, number, life } => {
-                let lane = lanes.entry(key).or_default();
-                if lane.open.is_some() {
+            Event::Started { key, number, worker } => {
+                let state = states.entry(key).or_default();
+                if state.open.is_some() {
                     findings.overlaps += 1;
                 }
-                if let Some(by) = lane.ended.get(&number)
+                if let Some(by) = state.ended.get(&number)
                     && !poison.contains(&(key, number))
                 {
                     if killed.contains(by) {
@@ -68,29 +68,29 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
                     }
                 }
                 let earlier = (1..number).rev();
-                let mut before = earlier.take_while(|earlier| *earlier >= lane.latest.saturating_sub(1).max(1));
+                let mut before = earlier.take_while(|earlier| *earlier >= state.latest.saturating_sub(1).max(1));
                 let all_ended =
-                    before.all(|earlier| lane.ended.contains_key(&earlier) || begun_poison.contains(&(key, earlier)));
-                if number < lane.latest || number > lane.latest + 1 || !all_ended {
+                    before.all(|earlier| state.ended.contains_key(&earlier) || begun_poison.contains(&(key, earlier)));
+                if number < state.latest || number > state.latest + 1 || !all_ended {
                     findings.order_violations += 1;
                 }
-                lane.latest = lane.latest.max(number);
+                state.latest = state.latest.max(number);
                 if poison.contains(&(key, number)) {
                     begun_poison.insert((key, number));
                 }
                 // A dead worker's last message may be logged after its kill.
-                if killed.contains(&life) {
+                if killed.contains(&worker) {
                     findings.interrupted += u64::from(!poison.contains(&(key, number)));
                 } else {
-                    lane.open = Some((number, life));
+                    state.open = Some((number, worker));
                 }
             }
-            Event::Ended { key, number, life } => {
-                let lane = lanes.entry(key).or_default();
-                if lane.open == Some((number, life)) {
-                    lane.open = None;
+            Event::Ended { key, number, worker } => {
+                let state = states.entry(key).or_default();
+                if state.open == Some((number, worker)) {
+                    state.open = None;
                 }
-                lane.ended.insert(number, life);
+                state.ended.insert(number, worker);
                 findings.runs += 1;
             }
         }
@@ -98,7 +98,7 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
     for (key, stored) in calls {
         let ran = |number| {
             begun_poison.contains(&(*key, number))
-                || lanes.get(key).is_some_and(|lane| lane.ended.contains_key(&number))
+                || states.get(key).is_some_and(|state| state.ended.contains_key(&number))
         };
         findings.missing += (1..=*stored).map(|number| u64::from(!ran(number))).sum::<u64>();
     }
@@ -113,16 +113,16 @@ mod tests {
     /// and `k-a` is the kill of that worker.
     fn findings(log: &str, jobs: u32, poison: &[u32]) -> Findings {
         let event = |word: &str| {
-            let [kind, number, life] = [0, 1, 2].map(|index| word.as_bytes()[index]);
-            let (key, number, life) = (7, u32::from(number & 0xf), life.into());
+            let [kind, number, worker] = [0, 1, 2].map(|index| word.as_bytes()[index]);
+            let (key, number, worker) = (7, u32::from(number & 0xf), worker.into());
             match kind {
-                b's' => Event::Started { key, number, life },
-                b'e' => Event::Ended { key, number, life },
-                _ => Event::Killed { life },
+                b's' => Event::Started { key, number, worker },
+                b'e' => Event::Ended { key, number, worker },
+                _ => Event::Killed { worker },
             }
         };
         let events: Vec<_> = log.split(' ').map(event).collect();
-        judge(
+        check(
             &events,
             &[(7, jobs)].into(),
             &poison.iter().map(|job| (7, *job)).collect(),
