@@ -227,14 +227,3 @@ impl SentinelGroup {
         self.servers.iter().position(|server| server.port() == port)
     }
 }
-
-/// A sentinel that names this proxy as the master, for a link that a test may break. It can neither
-/// see the server's replicas nor fail over.
-pub fn sentinel_naming(proxy: &Proxy) -> RedisServer {
-    RedisServer::start_with(|config| {
-        config.sentinel().set(
-            "sentinel monitor",
-            format_args!("{SERVICE} 127.0.0.1 {} 1", proxy.port()),
-        );
-    })
-}

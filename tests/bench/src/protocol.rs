@@ -83,8 +83,6 @@ pub(crate) enum Task {
     Wait,
     /// Holds leases without using them.
     Renewal { leases: u32, ttl: u64, seconds: u64 },
-    /// Renews each lease with its own EVALSHA.
-    RenewEach { leases: u32, times: u32 },
 }
 
 /// The output of one worker.

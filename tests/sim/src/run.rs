@@ -10,7 +10,7 @@ use crate::plan::Plan;
 use crate::world::World;
 
 /// The result of a run.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Outcome {
     /// Its seed.
     pub seed: u64,
@@ -41,12 +41,7 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
     let mut outcome = Outcome {
         seed: plan.seed,
         servers: plan.servers,
-        tally: Tally::default(),
-        violations: Vec::new(),
-        hash: 0,
-        events: 0,
-        simulated: Duration::ZERO,
-        patched: false,
+        ..Outcome::default()
     };
     let mut world = match World::new(plan, printed) {
         Ok(world) => world,

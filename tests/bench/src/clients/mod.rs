@@ -13,7 +13,7 @@ use anyhow::Result;
 pub(crate) use distributed_lock::DistributedLock;
 
 pub(crate) use ours::{ByHand, Ours, PERMITS, Together, manager};
-pub(crate) use raw::{Raw, RawMajority, connect as raw_connection};
+pub(crate) use raw::{Raw, RawMajority};
 pub(crate) use rslock::Rslock;
 
 /// The ttl of all locks, which is far longer than any body.

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(10);
 /// One server.
 #[derive(Clone)]
 pub(crate) struct Raw {
-    pub(super) connection: MultiplexedConnection,
+    connection: MultiplexedConnection,
     /// The hash of the script.
     release: String,
 }
@@ -29,7 +29,7 @@ pub(crate) struct RawMajority(Vec<Raw>);
 
 /// The redis crate leaves Nagle's algorithm on. With a delay, that costs concurrent requests an
 /// extra round trip, which would flatter this library.
-pub(crate) async fn connect(url: &str, rtt: Duration) -> Result<MultiplexedConnection> {
+async fn connect(url: &str, rtt: Duration) -> Result<MultiplexedConnection> {
     let settings = TcpSettings::default().set_nodelay(!rtt.is_zero());
     let client = redis::Client::open(url.into_connection_info()?.set_tcp_settings(settings))?;
     Ok(client.get_multiplexed_async_connection().await?)

@@ -12,7 +12,6 @@ use crate::server::Server;
 
 const NAME: &str = "renewal";
 const OURS: &str = "ours";
-const EACH: &str = "one EVALSHA each, 1024 tasks";
 const TTL: Duration = Duration::from_secs(30);
 /// The number of leases in each sample.
 const SAMPLE_SIZE: u32 = 500;
@@ -26,7 +25,6 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let leases = 1000 * bench.steps(bench.size(100, 20), 4);
     let seconds = bench.size(31, 11);
     let mut scenario = Scenario::new(NAME, &format!("{leases} held leases, ttl 30 s"))
-        .base(EACH)
         .figures(&[
             ("client CPU", "µs/renewal"),
             ("server CPU", "µs/renewal"),
@@ -35,21 +33,8 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
             ("least left", "s"),
         ])
         .note("A lease is late if it is lost, causes a warning, or has less than ttl × (2/3 – 1/10) left in a sample.");
-    bench.rounds(&mut scenario, 1, &[EACH, OURS], |variant| match variant {
-        EACH => each(&server, leases),
-        _ => held(&server, leases, seconds),
-    });
+    bench.rounds(&mut scenario, 1, &[OURS], |_| held(&server, leases, seconds));
     bench.finish(scenario)
-}
-
-fn each(server: &Server, leases: u32) -> Result<Measured> {
-    let (outcome, used) = bench::once(server, Kind::Raw, Task::RenewEach { leases, times: 5 })?;
-    let renewals = bench::count(&outcome);
-    Ok(Measured::of(&[
-        ("client CPU", float(outcome.processor) / 1e3 / renewals),
-        ("server CPU", used.processor / 1e3 / renewals),
-        ("renewals", renewals),
-    ]))
 }
 
 fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {

@@ -42,10 +42,8 @@ pub(crate) fn main() -> Result<()> {
 async fn dispatch(workload: Workload) -> Result<Outcome> {
     let servers = workload.servers.as_slice();
     let first = servers.first().context("a server")?.clone();
-    match &workload.task {
-        Task::Renewal { .. } => return renewal::hold(&workload).await,
-        Task::RenewEach { leases, times } => return renewal::each(&first, workload.rtt, *leases, *times).await,
-        _ => {}
+    if let Task::Renewal { .. } = workload.task {
+        return renewal::hold(&workload).await;
     }
     match workload.client {
         Kind::Raw if servers.len() > 1 => run(RawMajority::open(servers, workload.rtt).await?, &workload).await,

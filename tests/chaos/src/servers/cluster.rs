@@ -40,20 +40,6 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Picks a random master.
-    fn a_master(&self, random: &mut Rng) -> Result<usize> {
-        random.choice(self.group.masters()).context("the cluster has a master")
-    }
-
-    /// Picks a random replica.
-    fn a_replica(&self, random: &mut Rng) -> Result<usize> {
-        let masters = self.group.masters();
-        let replicas = (0..self.group.nodes().len()).filter(|number| !masters.contains(number));
-        random
-            .choice(replicas.collect::<Vec<_>>())
-            .context("the cluster has a replica")
-    }
-
     /// Three masters that serve all slots, and three replicas that follow them.
     fn is_healthy(&self) -> bool {
         let nodes = self.group.nodes();
@@ -159,7 +145,7 @@ impl Servers for Cluster {
     }
 
     fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
-        let number = self.a_master(random)?;
+        let number = random.choice(self.group.masters()).context("no master")?;
         let mut what = format!("{} of node {number} ({})", fault.name(), seconds(length));
         match fault {
             Fault::FailOver => {
@@ -173,7 +159,9 @@ impl Servers for Cluster {
                 what = format!("{what}, to {new}");
             }
             Fault::HandOff => {
-                let replica = self.a_replica(random)?;
+                let masters = self.group.masters();
+                let replicas: Vec<_> = (0..self.links.len()).filter(|node| !masters.contains(node)).collect();
+                let replica = random.choice(replicas).context("no replica")?;
                 self.group.hand_off_to(replica);
                 what = format!("{} to node {replica}", fault.name());
             }

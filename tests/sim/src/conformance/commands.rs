@@ -44,7 +44,7 @@ pub(super) fn data() -> Vec<Case> {
             "GETRANGE reads part of a string",
             [
                 send("GETRANGE a 0 9; SET a hello; GETRANGE a 0 1; GETRANGE a 0 99; GETRANGE a -3 -1"),
-                send("RPUSH b x; GETRANGE b 0 1"),
+                send("ZADD b 1 x; GETRANGE b 0 1"),
             ],
         ),
         Case::new("TIME returns two strings", [send("TIME").compared(Compare::Shape)]),
@@ -77,7 +77,7 @@ pub(super) fn collections() -> Vec<Case> {
         Case::new(
             "sorted set commands reject wrong types and arguments",
             [
-                send("ZADD a 1 x; GET a; RPUSH a x; SET b x; ZADD b 1 x; ZREM b x; ZSCORE b x; ZCARD b"),
+                send("ZADD a 1 x; GET a; SET b x; ZADD b 1 x; ZREM b x; ZSCORE b x; ZCARD b"),
                 send("ZRANGE b 0 -1; ZRANGEBYSCORE b 0 1; ZREVRANGE b 0 0 WITHSCORES"),
                 send("ZREMRANGEBYSCORE b 0 1; ZADD a x x; ZRANGEBYSCORE a x 1; ZREMRANGEBYSCORE a 1 x"),
                 send("ZADD a 1; ZCARD"),
@@ -86,7 +86,7 @@ pub(super) fn collections() -> Vec<Case> {
         Case::new(
             "out of memory, ZADD fails and ZREM succeeds",
             [
-                send("ZADD a 1 x; ZADD a 2 y; CONFIG SET maxmemory 1; ZADD a 3 x; RPUSH b 1; ZREM a x"),
+                send("ZADD a 1 x; ZADD a 2 y; CONFIG SET maxmemory 1; ZADD a 3 x; ZADD b 1 1; ZREM a x"),
                 send("ZREMRANGEBYSCORE a -inf +inf; CONFIG SET maxmemory 0; EXISTS a b"),
             ],
         ),
@@ -114,10 +114,10 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "SET NX GET refuses a key of another type, invalid times and unknown options",
             [
-                send("RPUSH lock:a x; SET lock:a me NX GET PX 500000; SET lock:a me NX PX 500000"),
+                send("ZADD lock:a 1 x; SET lock:a me NX GET PX 500000; SET lock:a me NX PX 500000"),
                 send("SET lock:a me NX GET PX 0; SET lock:b me NX GET PX 0; SET lock:b me NX GET PX x"),
                 send("SET lock:b me NX GET PX; SET lock:b me NX XX GET; SET lock:b me NX GET SOON"),
-                send("EXISTS lock:b; LRANGE lock:a 0 -1"),
+                send("EXISTS lock:b; ZRANGE lock:a 0 -1"),
             ],
         ),
         Case::new(
@@ -170,10 +170,10 @@ pub(super) fn locks() -> Vec<Case> {
             [
                 send("SET a x"),
                 xadd("a", "*"),
-                send("RPUSH b x"),
+                send("ZADD b 1 x"),
                 xadd("b", "*"),
                 xadd("c", "*"),
-                send("GET c; MGET c; RPUSH c x; LRANGE c 0 -1; SET c x NX GET PX 500000; SET c x; GET c"),
+                send("GET c; MGET c; ZADD c 1 x; ZRANGE c 0 -1; SET c x NX GET PX 500000; SET c x; GET c"),
                 send("XADD c; XADD c MAXLEN 0"),
             ],
         ),
@@ -185,10 +185,10 @@ pub(super) fn locks() -> Vec<Case> {
                 .chain([send("GET lock:a")])
                 .chain(delete("lock:a", "me"))
                 .chain(delete("lock:a", "me"))
-                .chain([send("EXISTS lock:a"), send("RPUSH lock:a me")])
+                .chain([send("EXISTS lock:a"), send("ZADD lock:a 1 me")])
                 .chain(delete("lock:a", "me"))
                 .chain([
-                    send("LRANGE lock:a 0 -1; DELIFEQ lock:a; DELIFEQ lock:a me you; DELEX lock:a IFEQ"),
+                    send("ZRANGE lock:a 0 -1; DELIFEQ lock:a; DELIFEQ lock:a me you; DELEX lock:a IFEQ"),
                     send("DELEX lock:a IFEQ me you; delex lock:b ifeq me"),
                 ]),
         ),
@@ -235,23 +235,13 @@ pub(super) fn connections() -> Vec<Case> {
             [
                 send("HELLO").compared(Compare::Fields(HELLO)),
                 send("HELLO 2").compared(Compare::Fields(HELLO)),
-                send("HELLO 2 x; HELLO x; PING; ECHO a; HELLO 9; AUTH secret; CLIENT SETNAME a"),
-            ],
-        ),
-        Case::new(
-            "each connection has its own database",
-            [
-                send("SELECT 1; SET a 1"),
-                on(1, "GET a"),
-                on(1, "SELECT 1"),
-                on(1, "GET a"),
-                send("SELECT 99; SELECT x; GET a"),
+                send("HELLO 2 x; HELLO x; PING; ECHO a; HELLO 9; CLIENT SETNAME a"),
             ],
         ),
         Case::new(
             "a master without replicas reports that",
             [
-                send("ROLE; WAIT 0 100; WAIT 1 10; CONFIG GET maxmemory-policy"),
+                send("ROLE; CONFIG GET maxmemory-policy"),
                 send("INFO").compared(Compare::Fields(INFO)),
             ],
         ),

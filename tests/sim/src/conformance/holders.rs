@@ -1,10 +1,8 @@
 //! The scripts for locks with several holders, and for claims that want several locks.
 
 use super::Step::{Messages, UntilGone};
-use super::{Case, Compare, Step, eval, on, send};
+use super::{Case, Compare, FENCES, KEYS, Step, eval, positions, send, subscribe};
 
-const FENCES: &str = "distributed-lock:fences";
-const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
 const BOTH: [&str; 7] = [
     "lock:a",
     "waiters",
@@ -118,15 +116,6 @@ fn holders() -> Step {
     send("ZRANGE holders 0 -1").compared(Compare::AnyOrder)
 }
 
-/// The queue, without the times until which its positions are valid.
-fn positions() -> Step {
-    send("ZRANGE waiters 0 -1").compared(Compare::WithoutTimes)
-}
-
-fn subscribe() -> Step {
-    on(1, "SUBSCRIBE a:granted:1 free").replies(2)
-}
-
 /// Waits for 30 ms.
 fn pause() -> [Step; 2] {
     [send("SET timer x PX 30"), UntilGone("timer")]
@@ -198,7 +187,7 @@ pub(super) fn cases() -> Vec<Case> {
                 send("EXISTS lock:a"),
                 acquire_exclusive("x"),
                 renew(&[&shared("a")], &["5000"]),
-                send("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
+                send("PTTL lock:a; DEL lock:a; ZADD lock:a 1 x"),
                 renew(&[&shared("a")], &["5000"]),
                 send("PTTL lock:a"),
             ],
@@ -377,13 +366,13 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(
             "a lock of the wrong type is refused and unchanged",
             [
-                send("RPUSH lock:b x"),
+                send("ZADD lock:b 1 x"),
                 acquire_both(&shared("a"), "1"),
-                send("EXISTS lock:a holders; RPUSH lock:a x"),
+                send("EXISTS lock:a holders; ZADD lock:a 1 x"),
                 acquire(&shared("a")),
                 release(&shared("a")),
                 inspect(),
-                send("LRANGE lock:a 0 -1"),
+                send("ZRANGE lock:a 0 -1"),
             ],
         ),
         Case::new(

@@ -1,9 +1,8 @@
 //! The scripts for locks without a wait queue, for Redlock votes, and for fencing tokens.
 
-use super::{Case, Compare, eval, send, xadd};
+use super::{Case, Compare, FENCES, eval, send, xadd};
 
 const LOCK: &str = "lock:a";
-const FENCES: &str = "distributed-lock:fences";
 const COUNTER: &str = "distributed-lock:fence";
 const LONGEST: &str = "distributed-lock:longest-ttl";
 
@@ -19,7 +18,7 @@ pub(super) fn acquire() -> Vec<Case> {
         Case::new(
             "a stream of the wrong type leaves the lock unchanged",
             [
-                send("RPUSH distributed-lock:fences x"),
+                send("ZADD distributed-lock:fences 1 x"),
                 acquire("me", "5000"),
                 send("EXISTS lock:a; SET lock:a me PX 5000"),
                 acquire("me", "9000"),
@@ -84,7 +83,7 @@ pub(super) fn votes() -> Vec<Case> {
             [
                 acquire("me", "3000"),
                 acquire("me", "9000"),
-                send("PTTL lock:a; DEL lock:a; RPUSH lock:a x"),
+                send("PTTL lock:a; DEL lock:a; ZADD lock:a 1 x"),
                 vote("me", "3000", "1"),
                 send("CONFIG SET maxmemory 1; DEL lock:a"),
                 vote("me", "3000", "1"),
@@ -94,10 +93,10 @@ pub(super) fn votes() -> Vec<Case> {
         Case::new(
             "a counter or longest ttl of the wrong type leaves the lock unchanged",
             [
-                send("RPUSH distributed-lock:longest-ttl x"),
+                send("ZADD distributed-lock:longest-ttl 1 x"),
                 vote("me", "3000", "1"),
                 send("EXISTS lock:a distributed-lock:fence; DEL distributed-lock:longest-ttl"),
-                send("RPUSH distributed-lock:fence x"),
+                send("ZADD distributed-lock:fence 1 x"),
                 vote("me", "3000", "1"),
                 send("EXISTS lock:a distributed-lock:longest-ttl; SET lock:a me PX 9000"),
                 vote("me", "3000", "1"),
@@ -140,7 +139,7 @@ pub(super) fn others() -> Vec<Case> {
         Case::new(
             "a renewal extends its own locks, and reports why it skipped the others",
             [
-                send("SET a me PX 1000; SET b you PX 2000; RPUSH c x; SET e me"),
+                send("SET a me PX 1000; SET b you PX 2000; ZADD c 1 x; SET e me"),
                 eval(
                     "renew",
                     &["a", "b", "c", "d", "e"],
@@ -181,7 +180,7 @@ pub(super) fn others() -> Vec<Case> {
         Case::new(
             "a release leaves a key of the wrong type unchanged",
             [
-                send("RPUSH lock:a x"),
+                send("ZADD lock:a 1 x"),
                 release("me", "0", "free"),
                 send("EXISTS lock:a"),
             ],
@@ -194,7 +193,7 @@ pub(super) fn others() -> Vec<Case> {
                 inspect(),
                 send("SET lock:a me"),
                 inspect(),
-                send("DEL lock:a; RPUSH lock:a x"),
+                send("DEL lock:a; ZADD lock:a 1 x"),
                 inspect(),
             ],
         ),
@@ -218,7 +217,7 @@ pub(super) fn results() -> Vec<Case> {
                 send("GET result; PTTL result; EXISTS lock:a"),
                 remember("you", "1", "5000"),
                 remember("you", "2", "9000"),
-                send("GET result; RPUSH lock:a you"),
+                send("GET result; ZADD lock:a 1 you"),
                 remember("you", "3", "5000"),
                 send("GET result"),
             ],
@@ -273,7 +272,7 @@ pub(super) fn fences() -> Vec<Case> {
                 send("EXISTS distributed-lock:fence; SET lock:a me"),
                 raise_for("me", "1000"),
                 raise_for("me", "1000"),
-                send("GET distributed-lock:fence; DEL lock:a; RPUSH lock:a me"),
+                send("GET distributed-lock:fence; DEL lock:a; ZADD lock:a 1 me"),
                 raise_for("me", "2000"),
                 send("GET distributed-lock:fence"),
             ],

@@ -35,7 +35,7 @@ pub(super) fn binding() -> Vec<Case> {
                 lua("return redis.call('SET', 'a', 1, 'NX') == false"),
                 lua("return type(redis.call('PTTL', 'a'))"),
                 lua("local all = redis.call('MGET', 'b', 'a') return {#all, all[1] == false}"),
-                lua("return #redis.call('LRANGE', 'b', 0, -1)"),
+                lua("return #redis.call('ZRANGE', 'b', 0, -1)"),
                 lua("return type(redis.call('TIME')[1])"),
                 lua("redis.call('ZADD', 'b', 1, 'x') return type(redis.call('ZSCORE', 'b', 'x'))"),
             ],
@@ -59,7 +59,7 @@ pub(super) fn binding() -> Vec<Case> {
         Case::new(
             "redis.pcall returns an error, and redis.call ends the script without undoing its writes",
             [
-                send("RPUSH a x"),
+                send("ZADD a 1 x"),
                 lua("return redis.pcall('GET', 'a')"),
                 lua("local reply = redis.pcall('GET', 'a') return {#reply, reply.err}"),
                 lua("return {pcall(redis.call, 'GET', 'a')}"),

@@ -97,6 +97,9 @@ pub fn scripts() -> Vec<Case> {
     groups.into_iter().flatten().collect()
 }
 
+const FENCES: &str = "distributed-lock:fences";
+/// The keys of a lock with a wait queue.
+const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
 /// The timeout for [`Step::UntilGone`].
 const GONE: Duration = Duration::from_secs(5);
 
@@ -182,6 +185,16 @@ fn xadd(stream: &str, id: &str) -> Step {
 fn on(connection: usize, words: &str) -> Step {
     let words = words.split(' ').map(|word| word.as_bytes().to_vec()).collect();
     Step::Send(connection, words, 1, Compare::Ordered)
+}
+
+/// Reads the wait queue, without the expiry times of its entries.
+fn positions() -> Step {
+    send("ZRANGE waiters 0 -1").compared(Compare::WithoutTimes)
+}
+
+/// Subscribes connection 1 to the waiters' channel and to `free`.
+fn subscribe() -> Step {
+    on(1, "SUBSCRIBE a:granted:1 free").replies(2)
 }
 
 impl Step {

@@ -1,10 +1,7 @@
 //! The scripts that use the queue of waiters.
 
 use super::Step::{Message, Messages, UntilGone};
-use super::{Case, Compare, Step, eval, on, send, words};
-
-const FENCES: &str = "distributed-lock:fences";
-const KEYS: [&str; 4] = ["lock:a", "waiters", "holders", FENCES];
+use super::{Case, FENCES, KEYS, Step, eval, on, positions, send, subscribe, words};
 
 /// An acquire with a ttl of 8 s. A later grant has 4 s, the queue position is valid for 9 s, and
 /// the channel is `a:granted:1`.
@@ -35,15 +32,6 @@ const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
 fn hold() -> Step {
     send("SET lock:a me PX 5000")
-}
-
-/// The queue, without the times until which its positions are valid.
-fn positions() -> Step {
-    send("ZRANGE waiters 0 -1").compared(Compare::WithoutTimes)
-}
-
-fn subscribe() -> Step {
-    on(1, "SUBSCRIBE a:granted:1 free").replies(2)
 }
 
 pub(super) fn cases() -> Vec<Case> {

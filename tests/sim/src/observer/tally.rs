@@ -39,20 +39,16 @@ impl Tally {
 
     /// Adds another run's counts.
     pub fn add(&mut self, other: &Self) {
-        for (sum, more) in [
-            (&mut self.acquired, other.acquired),
-            (&mut self.conflicts, other.conflicts),
-            (&mut self.unavailable, other.unavailable),
-            (&mut self.abandoned, other.abandoned),
-            (&mut self.several, other.several),
-            (&mut self.joined, other.joined),
-            (&mut self.reentered, other.reentered),
-            (&mut self.refused, other.refused),
-            (&mut self.allowed, other.allowed),
-            (&mut self.late, other.late),
-        ] {
-            *sum += more;
-        }
+        self.acquired += other.acquired;
+        self.conflicts += other.conflicts;
+        self.unavailable += other.unavailable;
+        self.abandoned += other.abandoned;
+        self.several += other.several;
+        self.joined += other.joined;
+        self.reentered += other.reentered;
+        self.refused += other.refused;
+        self.allowed += other.allowed;
+        self.late += other.late;
         for (reason, count) in &other.lost {
             *self.lost.entry(reason.clone()).or_default() += count;
         }

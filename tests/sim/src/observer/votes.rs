@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Every grant of every server.
+#[derive(Default)]
 pub(super) struct Votes {
     quorum: usize,
     /// By lock and claim.
@@ -49,9 +50,7 @@ impl Votes {
     pub(super) fn new(quorum: usize) -> Self {
         Self {
             quorum,
-            grants: BTreeMap::new(),
-            held: BTreeSet::new(),
-            joins: 0,
+            ..Self::default()
         }
     }
 

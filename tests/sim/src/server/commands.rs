@@ -74,8 +74,6 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
         ("exists", keys) if !keys.is_empty() => count(keys.iter().filter(|key| data.exists(key))),
         ("pttl", [key]) => Reply::Int(data.pttl(key)),
         ("pexpire", [key, ttl]) => reply(data.pexpire(key, ttl).map(|done| Reply::Int(done.into()))),
-        ("rpush", [key, value]) => reply(data.rpush(key, value).map(Reply::Int)),
-        ("lrange", [key, from, to]) => reply(data.lrange(key).and_then(|all| range(all, from, to)).map(texts)),
         ("zadd", [key, score, member]) => reply(zadd(data, key, score, member)),
         ("zrem", [key, member]) => reply(data.zrem(key, member).map(|removed| Reply::Int(removed.into()))),
         ("zscore", [key, member]) => reply(data.zscore(key, member).map(|score| score.map_or(Reply::Nil, number))),
@@ -97,7 +95,6 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
             reply(data.xadd(key, id).map(|id| Reply::bulk(id.to_string())))
         }
         ("xadd", [_, _, _, _, ..]) => Reply::error("ERR the simulated server does not know this form of XADD"),
-        ("keys", [pattern]) if pattern == b"*" => texts(data.keys()),
         ("time", []) => {
             let (seconds, micros) = data.time();
             Reply::Array([seconds, micros].map(|part| Reply::bulk(part.to_string())).into())
@@ -109,17 +106,11 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
         }
         ("ping", []) => Reply::Status("PONG".into()),
         ("echo", [message]) => Reply::bulk(message.as_slice()),
-        // There are no replicas, so a real server replies the same after the timeout.
-        ("wait", [_, _]) => Reply::Int(0),
         ("role", []) => Reply::Array(vec![Reply::bulk("master"), Reply::Int(0), Reply::Array(Vec::new())]),
         ("client", [what, _]) if what.eq_ignore_ascii_case(b"setname") => Reply::OK,
-        ("auth", [_] | [_, _]) => Reply::error(
-            "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
-        ),
         (
-            "get" | "mget" | "set" | "del" | "exists" | "pttl" | "pexpire" | "rpush" | "lrange" | "zadd" | "zrem"
-            | "zscore" | "zcard" | "zrangebyscore" | "zremrangebyscore" | "xadd" | "time" | "echo" | "wait" | "role"
-            | "publish" | "subscribe" | "select",
+            "get" | "mget" | "set" | "del" | "exists" | "pttl" | "pexpire" | "zadd" | "zrem" | "zscore" | "zcard"
+            | "zrangebyscore" | "zremrangebyscore" | "xadd" | "time" | "echo" | "role" | "publish" | "subscribe",
             _,
         ) => wrong_arguments(name),
         _ => unknown(version, command),

@@ -35,7 +35,7 @@ pub struct Execution {
 /// Something that a command has stored or published.
 #[derive(Debug, Clone)]
 pub enum Write {
-    /// A key, and its new text, list element or set member.
+    /// A key, and its new text or set member.
     Value(Vec<u8>, Vec<u8>),
     /// An entry of a stream.
     Entry(StreamId),

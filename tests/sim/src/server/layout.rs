@@ -28,7 +28,7 @@ pub struct Holder {
 }
 
 impl Server {
-    /// The holders of a lock of database 0. If the lock's value has a mode, they are in a sorted
+    /// The holders of a lock. If the lock's value has a mode, they are in a sorted
     /// set beside it. A reserved lock has no holder.
     pub(crate) fn holders(&self, lock: &[u8], at: Duration) -> Vec<Holder> {
         let Some((_, Some(value), left)) = self.keys(at).find(|(name, ..)| *name == lock) else {

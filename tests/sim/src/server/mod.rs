@@ -9,7 +9,7 @@ mod commands;
 mod execution;
 mod info;
 pub(crate) mod layout;
-mod lists;
+
 mod lua;
 pub mod resp;
 mod scripts;
@@ -37,6 +37,7 @@ use sessions::Session;
 use store::{Store, View};
 
 /// One server. It can be started several times.
+#[derive(Default)]
 pub struct Server {
     /// The host name in the simulated network.
     pub name: String,
@@ -71,18 +72,7 @@ impl Server {
         Self {
             name: name.into(),
             clock,
-            version: Version::default(),
-            full: false,
-            patch: None,
-            has_patched: false,
-            executions: Vec::new(),
-            store: Store::default(),
-            log: Log::default(),
-            scripts: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            last_session: 0,
-            incarnation: 0,
-            started: 0,
+            ..Self::default()
         }
     }
 
@@ -104,7 +94,7 @@ impl Server {
         self.scripts.clear();
     }
 
-    /// The keys of database 0: the name, the value if it is a text, and the remaining time to live
+    /// All keys: the name, the value if it is a text, and the remaining time to live
     /// in ms.
     pub fn keys(&self, at: Duration) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         self.store.keys(self.clock.micros(at))
@@ -118,14 +108,14 @@ impl Server {
         }
         let before = self.all_holders(at);
         let (reply, arguments) = match (name.as_str(), arguments) {
-            ("eval", [source, rest @ ..]) if !rest.is_empty() => (self.eval(id, source, rest, at), &rest[1..]),
+            ("eval", [source, rest @ ..]) if !rest.is_empty() => (self.eval(source, rest, at), &rest[1..]),
             ("evalsha", [hash, rest @ ..]) if !rest.is_empty() => {
-                (self.evalsha(id, &String::from_utf8_lossy(hash), rest, at), &rest[1..])
+                (self.evalsha(&String::from_utf8_lossy(hash), rest, at), &rest[1..])
             }
             _ => {
                 let reply = self.execute_server_command(id, &name, arguments, at);
                 (
-                    reply.unwrap_or_else(|| commands::execute(&mut self.view(id, at), command)),
+                    reply.unwrap_or_else(|| commands::execute(&mut self.view(at), command)),
                     arguments,
                 )
             }
@@ -163,7 +153,7 @@ impl Server {
             ("hello", _) => self.hello(id, arguments),
             ("subscribe", channels) if !channels.is_empty() => self.subscribe(id, channels),
             ("unsubscribe", channels) => self.unsubscribe(id, channels),
-            ("select", [index]) => self.select(id, index),
+
             ("info", _) => Reply::bulk(self.info(at)),
             ("config", _) => self.config(arguments),
             ("flushall", _) => {
@@ -176,9 +166,8 @@ impl Server {
         Some(reply)
     }
 
-    fn view(&mut self, id: SessionId, at: Duration) -> View<'_> {
+    fn view(&mut self, at: Duration) -> View<'_> {
         View {
-            database: self.sessions.get(&id).map_or(0, |session| session.database),
             version: self.version,
             now: self.clock.micros(at),
             full: self.full,

@@ -7,7 +7,7 @@ use redis::Script;
 
 use super::lua::{self, Exit};
 use super::resp::Reply;
-use super::{Server, SessionId, commands};
+use super::{Server, commands};
 
 /// A change that a server makes in each script that it receives. Tests use it to show that the
 /// simulation finds a bug.
@@ -20,7 +20,7 @@ pub struct Patch {
 }
 
 impl Server {
-    pub(super) fn eval(&mut self, id: SessionId, source: &[u8], rest: &[Vec<u8>], at: Duration) -> Reply {
+    pub(super) fn eval(&mut self, source: &[u8], rest: &[Vec<u8>], at: Duration) -> Reply {
         let mut source = String::from_utf8_lossy(source);
         // Before the patch, because the client names the script by the text that it has sent.
         let hash = Script::new(&source).get_hash().to_owned();
@@ -29,11 +29,11 @@ impl Server {
             self.has_patched = true;
         }
         self.scripts.insert(hash.clone(), source.into());
-        self.evalsha(id, &hash, rest, at)
+        self.evalsha(&hash, rest, at)
     }
 
     /// `rest`: the number of keys, the keys and the arguments.
-    pub(super) fn evalsha(&mut self, id: SessionId, hash: &str, rest: &[Vec<u8>], at: Duration) -> Reply {
+    pub(super) fn evalsha(&mut self, hash: &str, rest: &[Vec<u8>], at: Duration) -> Reply {
         let split = rest
             .split_first()
             .and_then(|(count, words)| words.split_at_checked(usize::try_from(commands::integer(count).ok()?).ok()?));
@@ -43,7 +43,7 @@ impl Server {
         let Some(source) = self.scripts.get(hash).map(Arc::clone) else {
             return Reply::error("NOSCRIPT No matching script. Please use EVAL.");
         };
-        let error = match lua::run(&mut self.view(id, at), &source, keys, arguments) {
+        let error = match lua::run(&mut self.view(at), &source, keys, arguments) {
             Ok(Exit::Returned(reply)) => return reply,
             Ok(Exit::Raised(error)) => error,
             Err(error) => {

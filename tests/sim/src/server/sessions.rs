@@ -18,7 +18,6 @@ pub type SessionId = u64;
 pub type Outbox = UnboundedSender<Vec<u8>>;
 
 pub(super) struct Session {
-    pub(super) database: u8,
     channels: BTreeSet<Vec<u8>>,
     outbox: Outbox,
 }
@@ -28,7 +27,6 @@ impl Server {
     pub fn connect(&mut self, outbox: Outbox) -> SessionId {
         self.last_session += 1;
         let session = Session {
-            database: 0,
             channels: BTreeSet::new(),
             outbox,
         };
@@ -122,20 +120,6 @@ impl Server {
             notice("unsubscribe", Reply::Bulk(channel), session.channels.len())
         });
         Reply::Each(replies.collect())
-    }
-
-    pub(super) fn select(&mut self, id: SessionId, index: &[u8]) -> Reply {
-        match (
-            String::from_utf8_lossy(index).parse::<i64>(),
-            self.sessions.get_mut(&id),
-        ) {
-            (Ok(index), Some(session)) if (0..16).contains(&index) => {
-                session.database = u8::try_from(index).unwrap_or_default();
-                Reply::OK
-            }
-            (Ok(_), _) => Reply::error("ERR DB index is out of range"),
-            (Err(_), _) => Reply::error("ERR value is not an integer or out of range"),
-        }
     }
 }
 

@@ -14,7 +14,7 @@ use super::version::Version;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     Text(Vec<u8>),
-    List(Vec<Vec<u8>>),
+
     SortedSet(SortedSet),
     /// The id of the last entry.
     Stream(StreamId),
@@ -27,15 +27,15 @@ struct Entry {
     expires_at: Option<i64>,
 }
 
-/// All keys, by database and name.
+/// All keys, by name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Store(BTreeMap<(u8, Vec<u8>), Entry>);
+pub(super) struct Store(BTreeMap<Vec<u8>, Entry>);
 
-/// One database during one command or script. The time does not change in it, as on a real server.
+/// The data during one command or script. The time does not change in it, as on a real server.
 pub(super) struct View<'a> {
     pub(super) store: &'a mut Store,
     pub(super) version: Version,
-    pub(super) database: u8,
+
     /// Microseconds of the server's clock.
     pub(super) now: i64,
     /// The server refuses writes that need memory. In a script, it allows all writes after the
@@ -54,14 +54,14 @@ impl Store {
         self.0.clear();
     }
 
-    /// The keys of database 0 that exist at `now` (microseconds of the server's clock): the name,
+    /// The keys that exist at `now` (microseconds of the server's clock): the name,
     /// the value if it is a text, and the remaining time to live in milliseconds.
     pub(super) fn keys(&self, now: i64) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         let now = now / 1_000;
         self.0
             .iter()
-            .filter(move |((database, _), entry)| *database == 0 && !entry.is_expired(now))
-            .map(move |((_, name), entry)| {
+            .filter(move |(_, entry)| !entry.is_expired(now))
+            .map(move |(name, entry)| {
                 let text = match &entry.value {
                     Value::Text(text) => Some(text.as_slice()),
                     _ => None,
@@ -70,9 +70,9 @@ impl Store {
             })
     }
 
-    /// The value of a key of database 0 at `now` (microseconds of the server's clock).
+    /// The value of a key at `now` (microseconds of the server's clock).
     pub(super) fn value(&self, name: &[u8], now: i64) -> Option<&Value> {
-        let entry = self.0.get(&(0, name.to_vec()))?;
+        let entry = self.0.get(name)?;
         (!entry.is_expired(now / 1_000)).then_some(&entry.value)
     }
 }
@@ -91,11 +91,11 @@ impl View<'_> {
 
     fn entry(&mut self, key: &[u8]) -> Option<&mut Entry> {
         let now = self.millis();
-        let place = (self.database, key.to_vec());
-        if self.store.0.get(&place).is_some_and(|entry| entry.is_expired(now)) {
-            self.store.0.remove(&place);
+
+        if self.store.0.get(key).is_some_and(|entry| entry.is_expired(now)) {
+            self.store.0.remove(key);
         }
-        self.store.0.get_mut(&place)
+        self.store.0.get_mut(key)
     }
 
     pub(super) fn value(&mut self, key: &[u8]) -> Option<&mut Value> {
@@ -108,17 +108,12 @@ impl View<'_> {
             value,
             expires_at: None,
         };
-        self.store.0.insert((self.database, key.to_vec()), entry);
+        self.store.0.insert(key.to_vec(), entry);
     }
 
-    /// Deletes the key if its list or sorted set is empty: Redis stores no empty ones.
+    /// Deletes the key if its sorted set is empty: Redis stores no empty ones.
     pub(super) fn delete_if_empty(&mut self, key: &[u8]) {
-        let is_empty = match self.value(key) {
-            Some(Value::List(list)) => list.is_empty(),
-            Some(Value::SortedSet(set)) => set.is_empty(),
-            Some(Value::Text(_) | Value::Stream(_)) | None => false,
-        };
-        if is_empty {
+        if matches!(self.value(key), Some(Value::SortedSet(set)) if set.is_empty()) {
             self.del(key);
         }
     }
@@ -152,16 +147,14 @@ impl View<'_> {
         let expires_at = ttl.map(|ttl| self.expiry_of_set(ttl)).transpose()?;
         self.log.stored(key, value);
         let value = Value::Text(value.to_vec());
-        self.store
-            .0
-            .insert((self.database, key.to_vec()), Entry { value, expires_at });
+        self.store.0.insert(key.to_vec(), Entry { value, expires_at });
         Ok(())
     }
 
     /// SET with KEEPTTL, of a key that exists.
     pub(super) fn replace(&mut self, key: &[u8], value: &[u8]) {
         self.log.stored(key, value);
-        if let Some(entry) = self.store.0.get_mut(&(self.database, key.to_vec())) {
+        if let Some(entry) = self.store.0.get_mut(key) {
             entry.value = Value::Text(value.to_vec());
         }
     }
@@ -182,7 +175,7 @@ impl View<'_> {
     pub(super) fn del(&mut self, key: &[u8]) -> bool {
         self.need_no_memory();
         let exists = self.exists(key);
-        self.store.0.remove(&(self.database, key.to_vec()));
+        self.store.0.remove(key);
         exists
     }
 
@@ -203,20 +196,9 @@ impl View<'_> {
         };
         entry.expires_at = Some(expires_at);
         if expires_at <= now {
-            self.store.0.remove(&(self.database, key.to_vec()));
+            self.store.0.remove(key);
         }
         Ok(true)
-    }
-
-    /// All keys of this database.
-    pub(super) fn keys(&mut self) -> Vec<Vec<u8>> {
-        let now = self.millis();
-        let entries = self
-            .store
-            .0
-            .iter()
-            .filter(|((database, _), entry)| *database == self.database && !entry.is_expired(now));
-        entries.map(|((_, name), _)| name.clone()).collect()
     }
 
     /// TIME: seconds, and the microseconds of the second.

@@ -39,6 +39,13 @@ impl Network for Remote {
 }
 
 impl Remote {
+    fn new(name: &str, rtt: Duration) -> Self {
+        let mut server = Server::new(name, ServerClock::default());
+        server.start(Duration::ZERO);
+        let (server, started) = (Arc::new(Mutex::new(server)), Instant::now());
+        Self { server, started, rtt }
+    }
+
     async fn serve(self, stream: DuplexStream) {
         let (mut incoming, mut outgoing) = split(stream);
         let ((sent, mut commands), (outbox, mut output)) = (unbounded_channel(), unbounded_channel());
@@ -86,10 +93,7 @@ impl Remote {
 /// Managers that have their connections, on a server that has the scripts.
 async fn managers<const N: usize>(rtt: Duration) -> [LockManager; N] {
     fastrand::seed(7);
-    let mut server = Server::new("s1", ServerClock::default());
-    server.start(Duration::ZERO);
-    let (server, started) = (Arc::new(Mutex::new(server)), Instant::now());
-    let network = Arc::new(Remote { server, started, rtt });
+    let network = Arc::new(Remote::new("s1", rtt));
     let mut managers = Vec::new();
     for _ in 0..N {
         let builder = LockManager::builder().url("redis://s1").network(network.clone());
@@ -388,13 +392,7 @@ impl Network for Group {
 /// Managers that share three Redlock servers.
 async fn redlock_managers<const N: usize>() -> [LockManager; N] {
     fastrand::seed(7);
-    let started = Instant::now();
-    let network = Arc::new(Group(["s0", "s1", "s2"].map(|name| {
-        let mut server = Server::new(name, ServerClock::default());
-        server.start(Duration::ZERO);
-        let (server, rtt) = (Arc::new(Mutex::new(server)), RTT);
-        Remote { server, started, rtt }
-    })));
+    let network = Arc::new(Group(["s0", "s1", "s2"].map(|name| Remote::new(name, RTT))));
     let connect = async |_| {
         let builder = LockManager::builder().redlock(["redis://s0", "redis://s1", "redis://s2"]);
         builder.network(network.clone()).connect().await.unwrap()

@@ -1,32 +1,23 @@
-//! Scenarios `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same
-//! client.
+//! Scenarios `postgres-*`: what a lock costs on PostgreSQL.
 
 mod advisory;
-mod by_hand;
+
 mod payment;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use futures_util::future::{join_all, try_join_all};
-use lock_runtime::{LockError, LockManager, distributed_lock};
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use lock_runtime::LockManager;
 use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 
-use self::by_hand::{ByHand, Protocol};
 use crate::bench::{Bench, LIMIT, Measured};
 use crate::report::{Failures, Scenario};
-use crate::work::repeat_until;
 
 const OURS: &str = "ours";
-const BY_HAND: &str = "by hand, prepared";
-const VARIANTS: [(&str, Option<Protocol>); 3] = [
-    (BY_HAND, Some(Protocol::Prepared)),
-    ("by hand, unprepared", Some(Protocol::Unprepared)),
-    (OURS, None),
-];
 /// The default of `checkpoint_timeout`. After a checkpoint, the first change of each page logs the
 /// whole page.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(300);
@@ -34,7 +25,7 @@ const CHECKPOINT_PERIOD: Duration = Duration::from_secs(300);
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("fsync", "on");
-    server.sql(by_hand::TABLE);
+
     server.sql(advisory::TABLE);
     let proxy = bench.rtt().map(|rtt| Proxy::with_rtt(server.port(), rtt));
     let url = url(&server, proxy.as_ref());
@@ -50,10 +41,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         scenario("payment", "one INSERT with an idempotency key"),
         &server,
     )?;
-    let alone = scenario("uncontended", "uncontended call").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
-    own_keys(bench, alone, &url, 1)?;
-    let many = scenario("own-keys", "64 tasks with own keys").figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
-    own_keys(bench, many, &url, 64)?;
+
     for (name, what, tasks, keys) in advisory::CASES {
         let scenario = scenario(name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
         advisory::run(bench, scenario, &url, tasks, keys)?;
@@ -82,11 +70,6 @@ pub(super) fn url(server: &PostgresServer, proxy: Option<&Proxy>) -> String {
     server.url_at(proxy.map_or(server.port(), Proxy::port))
 }
 
-#[distributed_lock(key = "order:<id>", manager = locks)]
-async fn call(locks: &LockManager, id: usize) -> Result<(), LockError> {
-    Ok(())
-}
-
 fn runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
@@ -110,35 +93,6 @@ fn once(
     bench.log(&format!("{}: {}", scenario.name, scenario.description));
     bench.rounds(&mut scenario, 1, &[OURS], |_| {
         runtime()?.block_on(within(limit, work()))?
-    });
-    bench.finish(scenario)
-}
-
-fn own_keys(bench: &Bench, scenario: Scenario, url: &str, tasks: usize) -> Result<()> {
-    if !bench.wants(&scenario.name) {
-        return Ok(());
-    }
-    let mut scenario = scenario.base(BY_HAND).samples("µs for a call");
-    let runtime = runtime()?;
-    // All rounds use the same connections, because a new server process has cold caches.
-    let connections = runtime.block_on(try_join_all((0..tasks).map(|_| ByHand::connect(url))))?;
-    let locks = runtime.block_on(LockManager::connect(url));
-    bench.rounds(&mut scenario, bench.size(21, 2), &super::names(&VARIANTS), |variant| {
-        let protocol = super::kind(&VARIANTS, variant)?;
-        let cycle = &async |id: usize| match (protocol, &locks) {
-            (Some(protocol), _) => connections[id].cycle(protocol, id).await,
-            (None, Ok(locks)) => Ok(call(locks, id).await?),
-            (None, Err(error)) => Err(anyhow!("cannot connect: {error}")),
-        };
-        // A client that cannot make a single call fails here, and not in a busy loop.
-        runtime.block_on(within(LIMIT, cycle(0)))??;
-        let began = Instant::now();
-        let all = join_all((0..tasks).map(|id| repeat_until(began + bench.window(), move || cycle(id))));
-        let (samples, failures) = Failures::merge(runtime.block_on(within(LIMIT, all))?);
-        let calls = samples.len() as f64 / began.elapsed().as_secs_f64();
-        let mut measured = Measured::distribution(samples, failures);
-        measured.figures.push(("calls", calls));
-        Ok(measured)
     });
     bench.finish(scenario)
 }

@@ -124,15 +124,6 @@ const NOT_STORED: &str = "a valid lease is not stored";
 const NOT_COUNTED: &str = "a fence was not written back";
 
 #[tokio::test]
-async fn successful_set_and_xadd_count_as_grant() {
-    let (guard, fence) = lease().await;
-    let mut world = World::new();
-    world.acquire(MINE, fence);
-    world.hold(0, &guard);
-    assert_violations(&world.observer, &[]);
-}
-
-#[tokio::test]
 async fn refused_set_does_not_count_as_grant() {
     for holder in [MINE, THEIRS] {
         let (guard, fence) = lease().await;
