@@ -12,7 +12,7 @@ use anyhow::Result;
 
 pub(crate) use distributed_lock::DistributedLock;
 
-pub(crate) use ours::{ByHand, Ours, PERMITS, Together, manager};
+pub(crate) use ours::{Guards, Ours, PERMITS, manager};
 pub(crate) use raw::{Raw, RawMajority};
 pub(crate) use rslock::Rslock;
 

@@ -13,10 +13,6 @@ use crate::protocol::Kind;
 #[derive(Clone)]
 pub(crate) struct Ours;
 
-/// Without the attribute.
-#[derive(Clone)]
-pub(crate) struct ByHand(LockManager);
-
 #[distributed_lock(key = "bench:<key>", ttl = "10s")]
 async fn annotated(key: u32) -> Result<(), LockError> {
     black_box(key);
@@ -69,40 +65,20 @@ impl Client for Ours {
     }
 }
 
-impl ByHand {
-    pub(crate) async fn open(servers: &[String]) -> Result<ByHand> {
-        Ok(ByHand(manager(servers, true).await?))
-    }
-}
-
-impl Client for ByHand {
-    async fn cycle(&self, key: u32) -> Result<()> {
-        let guard = self.0.lock(name(key)).ttl(TTL).acquire().await?;
-        Ok(guard.release().await?)
-    }
-
-    async fn enter<B: Future<Output = ()> + Send>(&self, key: u32, body: B) -> Result<()> {
-        let wait = std::time::Duration::from_secs(120);
-        let guard = self.0.lock(name(key)).ttl(TTL).wait(wait).acquire().await?;
-        body.await;
-        Ok(guard.release().await?)
-    }
-}
-
 /// How many permits there are.
 pub(crate) const PERMITS: u32 = 4;
 
-/// Locks with several holders.
+/// Guards without the attribute, in the mode of `kind`.
 #[derive(Clone)]
-pub(crate) struct Together {
+pub(crate) struct Guards {
     manager: LockManager,
     kind: Kind,
 }
 
-impl Together {
-    pub(crate) async fn open(servers: &[String], kind: Kind) -> Result<Together> {
+impl Guards {
+    pub(crate) async fn open(servers: &[String], kind: Kind) -> Result<Guards> {
         let manager = manager(servers, true).await?;
-        Ok(Together { manager, kind })
+        Ok(Guards { manager, kind })
     }
 
     fn request(&self, key: u32) -> LockRequest {
@@ -113,16 +89,16 @@ impl Together {
             .ttl(TTL)
             .wait(std::time::Duration::from_secs(120));
         match self.kind {
+            Kind::OursByHand => request,
             Kind::OursWithPermits => request.permits(PERMITS),
             _ => request.shared(),
         }
     }
 }
 
-impl Client for Together {
+impl Client for Guards {
     async fn cycle(&self, key: u32) -> Result<()> {
-        let guard = self.request(key).acquire().await?;
-        Ok(guard.release().await?)
+        self.enter(key, async {}).await
     }
 
     async fn enter<B: Future<Output = ()> + Send>(&self, key: u32, body: B) -> Result<()> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 
-use crate::clients::{self, ByHand, Client, DistributedLock, Ours, Raw, RawMajority, Together};
+use crate::clients::{self, Client, DistributedLock, Guards, Ours, Raw, RawMajority};
 use crate::clock;
 use crate::protocol::{Aborted, Kind, Outcome, Task, Workload};
 
@@ -50,9 +50,8 @@ async fn dispatch(workload: Workload) -> Result<Outcome> {
         Kind::Raw => run(Raw::open(&first, workload.rtt).await?, &workload).await,
         Kind::Ours => run(Ours::open(servers, true).await?, &workload).await,
         Kind::OursWithoutHandOff => run(Ours::open(servers, false).await?, &workload).await,
-        Kind::OursByHand => run(ByHand::open(servers).await?, &workload).await,
-        kind @ (Kind::OursWithPermits | Kind::OursSharedKeys | Kind::OursSharedKey) => {
-            run(Together::open(servers, kind).await?, &workload).await
+        kind @ (Kind::OursByHand | Kind::OursWithPermits | Kind::OursSharedKeys | Kind::OursSharedKey) => {
+            run(Guards::open(servers, kind).await?, &workload).await
         }
         Kind::Rslock => run(clients::Rslock::open(servers, None), &workload).await,
         Kind::RslockTuned => {
