@@ -14,10 +14,7 @@ pub(crate) enum Line {
         granted: u64,
     },
     /// A body has ended with a valid lease.
-    Ended {
-        id: u64,
-        at: u64,
-    },
+    Ended { id: u64, at: u64 },
     /// A body has ended at `at`, and its lease was last considered valid at `until`.
     Lost {
         id: u64,
@@ -26,12 +23,12 @@ pub(crate) enum Line {
         cause: String,
     },
     /// A lease was lost before its body started, or the release found it lost.
-    LostOutside {
-        cause: String,
-    },
+    LostOutside { cause: String },
+    /// Another holder has the lock.
     Conflict,
     /// An acquire has ended without a reply.
     Unknown,
+    /// An acquire has failed for certain, because of the servers.
     Unavailable,
     /// A release has timed out, and continues in the background.
     Unreleased,

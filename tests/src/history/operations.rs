@@ -83,6 +83,7 @@ impl History {
 }
 
 /// Converts one client's events to operations.
+#[derive(Default)]
 struct Client {
     number: usize,
     operations: Vec<Operation>,
@@ -101,11 +102,7 @@ impl Client {
     fn new(number: usize) -> Self {
         Self {
             number,
-            operations: Vec::new(),
-            open: None,
-            depth: 0,
-            valid: 0,
-            unknown_since: None,
+            ..Self::default()
         }
     }
 

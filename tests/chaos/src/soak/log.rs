@@ -9,22 +9,13 @@ const LIST: &str = "log";
 /// The workers that wait to be killed.
 const VICTIMS: &str = "victims";
 
+/// `Killed` is logged only when the worker is certainly dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    Started {
-        key: u32,
-        number: u32,
-        worker: u32,
-    },
-    Ended {
-        key: u32,
-        number: u32,
-        worker: u32,
-    },
-    /// The worker process is certainly dead.
-    Killed {
-        worker: u32,
-    },
+    Started { key: u32, number: u32, worker: u32 },
+    Ended { key: u32, number: u32, worker: u32 },
+
+    Killed { worker: u32 },
 }
 
 /// One process's connection to the log.
@@ -77,22 +68,15 @@ impl Log {
     }
 
     async fn push(&self, line: String) -> Result<(), redis::RedisError> {
-        let mut connection = self.connection.clone();
-        redis::cmd("RPUSH")
-            .arg(LIST)
-            .arg(line)
-            .query_async(&mut connection)
-            .await
+        self.connection.clone().rpush(LIST, line).await.map(drop)
     }
 
     /// Reads the whole log.
     pub(crate) async fn read(&self) -> Result<Vec<Event>> {
-        let mut connection = self.connection.clone();
-        let lines: Vec<String> = redis::cmd("LRANGE")
-            .arg(LIST)
-            .arg(0)
-            .arg(-1)
-            .query_async(&mut connection)
+        let lines = self
+            .connection
+            .clone()
+            .lrange(LIST, 0, -1)
             .await
             .context("the log cannot be read")?;
         lines
@@ -103,21 +87,12 @@ impl Log {
 }
 
 fn parse(line: &str) -> Option<Event> {
-    let mut words = line.split(' ');
-    let kind = words.next()?;
-    let mut number = || words.next()?.parse().ok();
-    Some(match kind {
-        "s" => Event::Started {
-            key: number()?,
-            number: number()?,
-            worker: number()?,
-        },
-        "e" => Event::Ended {
-            key: number()?,
-            number: number()?,
-            worker: number()?,
-        },
-        "k" => Event::Killed { worker: number()? },
-        _ => return None,
-    })
+    let (kind, numbers) = line.split_once(' ')?;
+    let numbers: Vec<u32> = numbers.split(' ').map_while(|word| word.parse().ok()).collect();
+    match (kind, &numbers[..]) {
+        ("s", &[key, number, worker]) => Some(Event::Started { key, number, worker }),
+        ("e", &[key, number, worker]) => Some(Event::Ended { key, number, worker }),
+        ("k", &[worker]) => Some(Event::Killed { worker }),
+        _ => None,
+    }
 }
