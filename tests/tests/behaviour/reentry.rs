@@ -21,8 +21,7 @@ async fn joins(locks: &LockManager) -> Result<Fence, LockError> {
 fn assert_reentered(error: &LockError) {
     assert!(error.is_reentered(), "{error:?}");
     assert!(matches!(error, LockError::Reentered { .. }), "{error:?}");
-    // Macros such as `#[cached]` and `#[server]` duplicate the function with its attribute.
-    assert!(error.to_string().contains("has copied the function"), "{error}");
+    assert!(error.to_string().contains("add `reentrant`"), "{error}");
     assert!(
         !error.is_conflict() && !error.is_unavailable() && !error.is_lost(),
         "{error:?}"
