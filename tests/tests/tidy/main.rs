@@ -13,7 +13,6 @@ mod events;
 mod layers;
 mod names;
 mod readme;
-mod reliability;
 mod sources;
 
 use std::fs;
