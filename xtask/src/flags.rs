@@ -69,8 +69,14 @@ pub(crate) enum Task {
     ///
     /// The tables, JSON files and plots are written to target/bench. BENCHMARKS.md describes them.
     Bench(bench::Flags),
-    /// Run mutation tests, with cargo-mutants: --list, --re hold.rs, --shard 1/8, …
+    /// Run mutation tests, with cargo-mutants: --list, --re lease/, --shard 1/8, …
     Mutants(Forwarded),
+    /// Remove each safeguard from a copy of the library, and check that its test then fails
+    Safeguards {
+        /// Only the safeguards whose name contains this
+        #[arg(long)]
+        only: Option<String>,
+    },
     /// Run everything that must hold before a change is merged
     ///
     /// Formatting, clippy, documentation and the tests; each step runs even if an earlier one has

@@ -16,6 +16,7 @@ mod packages;
 mod programs;
 mod readme;
 mod release;
+mod safeguards;
 mod servers;
 mod shell;
 mod test;
@@ -55,6 +56,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),
         Task::Bench(flags) => bench::run(&shell, &flags),
         Task::Mutants(flags) => mutants::run(&shell, &flags.arguments),
+        Task::Safeguards { only } => safeguards::run(&shell, only.as_deref()),
         Task::Ci(flags) => ci::run(&shell, &flags),
     }
 }

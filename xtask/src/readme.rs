@@ -88,7 +88,7 @@ fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
 }
 
 /// Copies the working tree, including changes that are not committed.
-fn copy_repository(shell: &Shell, copy: &Path) -> Result<()> {
+pub(crate) fn copy_repository(shell: &Shell, copy: &Path) -> Result<()> {
     let files =
         shell.read(
             shell

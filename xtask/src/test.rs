@@ -12,7 +12,7 @@ use crate::shell::Shell;
 
 /// The library and its test suites. Cargo would build them again for another set of packages,
 /// because the features of their dependencies would differ.
-const LIBRARY: &[&str] = &[
+pub(crate) const LIBRARY: &[&str] = &[
     "--package=lock-macros",
     "--package=lock-runtime",
     "--package=lock-tests",
