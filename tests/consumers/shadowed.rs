@@ -37,7 +37,7 @@ macro_rules! submit {
     () => {};
 }
 
-/// Ships.
+/// Uses `on_conflict = "retry"` and a compensation.
 ///
 /// # Errors
 ///
@@ -56,7 +56,7 @@ async fn undo(id: u8, reason: &::locks::LostReason) -> ::std::result::Result<u8,
     return ::std::result::Result::Ok(id);
 }
 
-/// Ships now or later.
+/// Uses `on_conflict = "queue"`.
 ///
 /// # Errors
 ///
@@ -70,11 +70,11 @@ pub async fn queued(
     return ::std::result::Result::Ok(());
 }
 
-/// Without any prelude.
+/// Annotated functions in a module without the prelude.
 pub mod bare {
     #![no_implicit_prelude]
 
-    /// Ships now or later.
+    /// Uses `on_conflict = "queue"`.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ pub mod bare {
         return ::std::result::Result::Ok(());
     }
 
-    /// Ships.
+    /// Uses `on_conflict = "skip"`.
     ///
     /// # Errors
     ///

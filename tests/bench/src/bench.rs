@@ -14,12 +14,12 @@ use crate::worker::Worker;
 
 /// The timeout for one worker.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
-/// A median needs a few samples, however long they take.
+/// The fewest steps that give a useful median.
 const MIN_STEPS: u32 = 5;
-/// Behind the proxy the delay dominates, and more rounds would add time but no precision.
+/// With a simulated round-trip time, results hardly vary, so a few rounds are enough.
 const MAX_ROUNDS_WITH_RTT: usize = 3;
 
-/// One run of the bench.
+/// One run of the benchmark.
 pub(crate) struct Bench {
     options: Options,
     started: Instant,
@@ -71,7 +71,7 @@ impl Bench {
         if self.options.quick { quick } else { full }
     }
 
-    /// Returns `count`, or fewer if steps of `round_trips` each would take more than a few seconds.
+    /// Limits `count` so that the steps take only a few seconds. Each step needs `round_trips`.
     pub(crate) fn steps(&self, count: u32, round_trips: u32) -> u32 {
         let Some(rtt) = self.rtt() else {
             return count;
@@ -81,13 +81,13 @@ impl Bench {
         affordable.max(MIN_STEPS).min(count)
     }
 
-    /// How many calls warm a client up. Behind the proxy only connections and scripts matter, not
-    /// the caches.
+    /// Returns the number of warm-up calls. With a simulated round-trip time, two are enough to
+    /// connect and load the scripts.
     pub(crate) fn warm_up(&self, count: u32) -> u32 {
         if self.rtt().is_some() { 2 } else { count }
     }
 
-    /// How long a round lasts that measures throughput: long enough for several calls of each task.
+    /// Returns the length of a throughput round. It leaves each task time for several calls.
     pub(crate) fn window(&self) -> Duration {
         let calls = self.rtt().unwrap_or_default() * 2 * MIN_STEPS;
         Duration::from_millis(self.size(1000, 500)).max(calls)
@@ -133,7 +133,7 @@ impl Bench {
         }
     }
 
-    /// Writes the scenario and prints it.
+    /// Saves and prints the scenario's results.
     pub(crate) fn finish(&self, mut scenario: Scenario) -> Result<()> {
         scenario.rtt = self.rtt();
 
@@ -169,7 +169,7 @@ impl Measured {
         }
     }
 
-    /// Adds the server's cost for each of `calls`.
+    /// Adds the server's CPU time and socket reads per call.
     pub(crate) fn on_server(mut self, used: Usage, calls: f64) -> Measured {
         self.figures.push(("server CPU", used.processor / 1e3 / calls));
         self.figures.push(("reads", used.reads / calls));
@@ -208,7 +208,7 @@ pub(crate) fn start(servers: &[Server], client: Kind, task: Task) -> Result<Work
     Worker::start(&std::env::current_exe()?, &["work"], &workload)
 }
 
-/// p50, p99, mean and the client's processor time of a call.
+/// Returns the latency (p50, p99, mean) and the client's CPU time per call.
 pub(crate) fn latency(outcome: &Outcome) -> Measured {
     let mut measured = Measured::distribution(outcome.samples.clone(), outcome.failures.clone());
     let processor = float(outcome.processor) / 1e3 / count(outcome);
@@ -216,7 +216,7 @@ pub(crate) fn latency(outcome: &Outcome) -> Measured {
     measured
 }
 
-/// The calls of an outcome that succeeded.
+/// Returns the number of successful calls.
 pub(crate) fn count(outcome: &Outcome) -> f64 {
     float(outcome.count)
 }

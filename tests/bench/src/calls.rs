@@ -17,12 +17,12 @@ use crate::worker::Worker;
 pub(crate) use self::protocol::{Call, Measurement, Plan};
 
 impl Measurement {
-    /// Completed calls a second.
+    /// Returns the completed calls per second.
     pub(crate) fn throughput(&self) -> f64 {
         float(self.completed) / self.elapsed.as_secs_f64()
     }
 
-    /// NaN if no call succeeded.
+    /// Returns the p99 latency in milliseconds, or NaN if no call succeeded.
     pub(crate) fn p99_ms(&self) -> f64 {
         self.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e3)
     }
@@ -39,7 +39,7 @@ impl Measurement {
     }
 }
 
-/// The program with this library.
+/// Returns the path of the program that was built against the working tree.
 pub(crate) fn current() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("lock-bench-calls"))
 }
@@ -54,7 +54,7 @@ pub(crate) fn baseline(bench: &Bench, revision: &str) -> Result<PathBuf> {
     };
     // A branch may move between two runs, so the folder is named after the commit.
     let commit = run(&mut git(&["rev-parse", "--verify", &format!("{revision}^{{commit}}")]))?;
-    // Absolute, because git and cargo run in other directories.
+    // The path must be absolute, because git and cargo run in other directories.
     let folder = std::path::absolute(bench.folder().join(&commit))?;
     let library = folder.join("library");
     if !library.join("Cargo.toml").exists() {

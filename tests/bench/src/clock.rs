@@ -2,7 +2,7 @@
 
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Nanoseconds of the monotonic clock: comparable between processes.
+/// Returns the monotonic clock in nanoseconds. Values are comparable between processes.
 pub(crate) fn now() -> u64 {
     nanoseconds(clock_gettime(ClockId::Monotonic))
 }
@@ -17,7 +17,7 @@ fn nanoseconds(time: Timespec) -> u64 {
     whole * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap_or_default()
 }
 
-/// The time between two moments, in microseconds; negative where the second was first.
+/// Returns the microseconds from `from` to `to`, which may be negative.
 pub(crate) fn micros(from: u64, to: u64) -> f64 {
     (to as f64 - from as f64) / 1e3
 }

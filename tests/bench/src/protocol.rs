@@ -10,7 +10,7 @@ use crate::report::Failures;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Workload {
     pub(crate) client: Kind,
-    /// The URLs of the servers; several: a majority of them.
+    /// The URLs of the servers. With more than one, the client uses Redlock.
     pub(crate) servers: Vec<String>,
     /// The round-trip time to `servers`; zero on loopback.
     pub(crate) rtt: Duration,
@@ -18,8 +18,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// How much longer than on loopback a lock must be held, so that a new waiter has reached the
-    /// server by then.
+    /// Returns the extra time to hold a lock, so that a new waiter's request reaches the server.
     pub(crate) fn time_to_enqueue(&self) -> Duration {
         self.rtt * 4
     }
@@ -32,7 +31,7 @@ pub(crate) struct Aborted {
 }
 
 impl Aborted {
-    /// Returns a line of a process, or the error that it reports.
+    /// Returns an error if `line` is an `Aborted` message, and the line itself otherwise.
     pub(crate) fn check(line: String) -> anyhow::Result<String> {
         match serde_json::from_str(&line) {
             Ok(Aborted { error }) => Err(anyhow::Error::msg(error)),
@@ -44,34 +43,34 @@ impl Aborted {
 /// The library, and how it is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// SET NX PX and EVALSHA on one connection. It polls every 10 ms.
+    /// A hand-written lock with `SET NX PX` and `EVALSHA`, which polls every 10 ms.
     Raw,
-    /// The attribute.
+    /// This library, through `#[distributed_lock]`.
     Ours,
-    /// The attribute, without handing a lock over inside the process.
+    /// Like `Ours`, but with hand-offs within the process disabled.
     OursWithoutHandOff,
     /// `manager.lock(key).acquire()` and `release()`.
     OursByHand,
-    /// The same with `permits(4)`.
+    /// Like `OursByHand`, with `permits(4)`.
     OursWithPermits,
-    /// The same with `shared()`, each task on its own key.
+    /// Like `OursByHand`, with `shared()`. Each task has its own key.
     OursSharedKeys,
-    /// The same with `shared()`, all tasks on one key.
+    /// Like `OursByHand`, with `shared()`. All tasks use one key.
     OursSharedKey,
     Rslock,
-    /// rslock with a retry after 0 to 10 ms in place of 0 to 200.
+    /// rslock with a retry delay of 0 to 10 ms, instead of its default of 0 to 200 ms.
     RslockTuned,
     DistributedLock,
 }
 
-/// The workload.
+/// The calls that a worker makes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Task {
-    /// One task, one call after the other, on rotating keys.
+    /// One task makes sequential calls on rotating keys.
     Sequential { warm: u32, cycles: u32 },
     /// Many tasks with a key each.
     OwnKeys { tasks: u32, time: Duration },
-    /// Many tasks with one key, which make `each` calls each.
+    /// Many tasks contend for one key. `each` is the number of calls per task.
     OneKey {
         tasks: u32,
         each: u32,
@@ -79,7 +78,7 @@ pub(crate) enum Task {
     },
     /// Repeatedly releases a lock for which another process waits.
     HandOff { warm: u32, times: u32 },
-    /// The waiter of `HandOff`.
+    /// Waits for the lock that a `HandOff` worker releases.
     Wait,
     /// Holds leases without using them.
     Renewal { leases: u32, ttl: u64, seconds: u64 },
@@ -90,15 +89,15 @@ pub(crate) enum Task {
 pub(crate) struct Outcome {
     /// The measured times, in microseconds.
     pub(crate) samples: Vec<f64>,
-    /// Nanoseconds of the monotonic clock: when each body began and ended.
+    /// The start and end of each body, in nanoseconds of the monotonic clock.
     pub(crate) bodies: Vec<(u64, u64)>,
     /// How many calls succeeded.
     pub(crate) count: u64,
-    /// Nanoseconds from the beginning to the end.
+    /// The wall-clock time of the measurement, in nanoseconds.
     pub(crate) wall: u64,
-    /// Nanoseconds of processor time in between.
+    /// The CPU time used during the measurement, in nanoseconds.
     pub(crate) processor: u64,
-    /// Warnings that a renewal is late, or that a lease is lost.
+    /// The number of late renewals and lost leases.
     pub(crate) late: u64,
     /// The calls that failed.
     pub(crate) failures: Failures,

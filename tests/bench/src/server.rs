@@ -8,11 +8,11 @@ use anyhow::{Context, Result};
 
 use lock_tests::{Proxy, RedisServer};
 
-/// One server, empty.
+/// A Redis server, optionally behind a proxy that adds latency.
 pub(crate) struct Server {
-    /// The harness talks to it directly.
+    /// The server itself. The driver's own commands bypass the proxy.
     pub(crate) redis: RedisServer,
-    /// `None` on loopback.
+    /// The simulated round-trip time, or `None` on loopback.
     pub(crate) rtt: Option<Duration>,
     /// Adds the round-trip time for the clients that are measured.
     proxy: Option<Proxy>,
@@ -52,7 +52,7 @@ impl Server {
         self.redis.cli(&["CONFIG", "RESETSTAT"]);
     }
 
-    /// Its name and version, in the form of `cargo xtask test --server`.
+    /// Returns the server's name and version, such as `redis-7.0`.
     pub(crate) fn name(&self) -> Result<String> {
         let info = self.info("server");
         // Valkey also reports a `redis_version`.
@@ -75,7 +75,7 @@ impl Server {
         }
     }
 
-    /// How often a command ran, in scripts too.
+    /// Returns how often a command ran, including calls from scripts.
     pub(crate) fn calls(&self, command: &str) -> u64 {
         let info = self.info("commandstats");
         let stats = info.get(&format!("cmdstat_{command}"));

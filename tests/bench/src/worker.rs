@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use crate::bench::LIMIT;
 use crate::protocol::Aborted;
 
-/// Killed when dropped.
+/// A worker process, which is killed on drop.
 pub(crate) struct Worker {
-    // Its pipe is closed first.
+    // Declared first, so that stdin is closed before the process is killed.
     input: ChildStdin,
     process: Owned,
     lines: Receiver<String>,
@@ -49,7 +49,7 @@ impl Worker {
         })
     }
 
-    /// Waits until it has connected and warmed up.
+    /// Waits until the worker has connected and warmed up.
     pub(crate) fn ready(&mut self) -> Result<()> {
         let line = self.line()?;
         if line != "\"ready\"" {
@@ -64,7 +64,7 @@ impl Worker {
         Ok(self.input.flush()?)
     }
 
-    /// Waits for its output.
+    /// Waits for the worker's result.
     pub(crate) fn outcome<T: DeserializeOwned>(mut self) -> Result<T> {
         let line = self.line()?;
         serde_json::from_str(&line).with_context(|| format!("no outcome: {line:.200}"))

@@ -12,8 +12,8 @@ use syn::{Attribute, Signature, Visibility};
 
 use error::Errors;
 
-// A crate of procedural macros exports nothing else, so its modules are compiled in: here, at the
-// root, where they look for each other.
+// A proc-macro crate cannot export functions, so its modules are included by path. They must be at
+// the crate root, because they import each other through `crate::`.
 #[path = "../../../lock-macros/src/args.rs"]
 mod args;
 #[path = "../../../lock-macros/src/async_trait.rs"]
@@ -65,7 +65,7 @@ mod tokens;
 #[path = "../../../lock-macros/src/used_variables.rs"]
 mod used_variables;
 
-/// Between the options and the function in the input.
+/// Separates the options from the function in the input.
 const NEXT: char = '\u{1e}';
 /// The nesting limit. Much deeper input makes the compiler's own parser give up.
 const DEEPEST: usize = 40;
@@ -140,8 +140,7 @@ fn must_be_errors(errors: TokenStream) {
     );
 }
 
-/// Checks that the function beside the errors has no `#[state]` and `#[serde(..)]` on its
-/// parameters.
+/// Asserts that `#[state]` and `#[serde(..)]` are stripped from the function emitted on an error.
 fn must_have_no_queue_attributes(item: TokenStream) {
     let written = param_attributes::without(item.clone());
     match (head(item), head(written)) {
@@ -187,7 +186,7 @@ fn opened(tokens: TokenStream) -> TokenStream {
     }
 }
 
-/// `$( .. )` becomes a group without delimiters, as `macro_rules!` passes on what it was given.
+/// Turns `$( .. )` into a group without delimiters, which is how `macro_rules!` passes a fragment.
 fn with_metavariables(tokens: TokenStream) -> TokenStream {
     let mut out: Vec<TokenTree> = Vec::new();
     for tree in tokens {

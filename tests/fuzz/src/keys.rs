@@ -7,9 +7,9 @@ use std::fmt;
 use libfuzzer_sys::fuzz_target;
 use lock_runtime::Key;
 
-/// Between two segments in the input.
+/// Separates two segments in the input.
 const NEXT: char = '\u{1e}';
-/// Between the two lists.
+/// Separates the two lists in the input.
 const OTHER: char = '\u{1d}';
 
 fuzz_target!(|text: &str| {
@@ -19,7 +19,7 @@ fuzz_target!(|text: &str| {
     if one == other {
         assert_eq!(key, other_key);
     } else if key == other_key {
-        // No segment and one empty segment both give the empty key, which is invalid.
+        // An empty list and a list of one empty segment both give the empty key, which is invalid.
         assert!(Key::new(key.as_str()).is_err(), "{one:?} and {other:?} both make {key}");
     }
     if !one.is_empty() {

@@ -17,7 +17,7 @@ use lock_runtime::{LockError, LockManager};
 use paused::within_5_s;
 use server::Server;
 
-/// The cluster is rare, because its 16,384 slots make it a hundred times slower.
+/// The cluster URL appears only once, because its 16,384 slots make a run a hundred times slower.
 const URLS: [&str; 8] = [
     SINGLE,
     SENTINEL,
@@ -38,11 +38,11 @@ fuzz_target!(|data: &[u8]| {
     let replicas = usize::from(data.ratio(1, 8).unwrap_or_default());
     let steps: [u8; 2] = data.arbitrary().unwrap_or_default();
     let server = Server::new(data.take_rest());
-    // With a subscriber, the events' fields are formatted too.
+    // Install a subscriber, so that the code that formats log fields is fuzzed too.
     let (_, _) = logs::during(|| paused::run(session(url, replicas, steps, &server)));
 });
 
-/// Errors are fine. Only a panic or a hang is a failure.
+/// Connects and runs the steps. Errors are expected, and only a panic or a hang fails the run.
 async fn session(url: &str, replicas: usize, steps: [u8; 2], server: &Server) -> Result<(), LockError> {
     let replicas = if url.starts_with("redlock") { 0 } else { replicas };
     let builder = LockManager::builder().url(url).min_replicas(replicas);
@@ -89,7 +89,7 @@ async fn hold(locks: &LockManager, step: u8) -> Result<(), LockError> {
     let Some(guard) = within_5_s(request.try_acquire()).await? else {
         return Ok(());
     };
-    // Some renewals.
+    // Hold the lock long enough for a few renewals.
     tokio::time::sleep(Duration::from_secs(3)).await;
     within_5_s(guard.release()).await.map(drop)
 }

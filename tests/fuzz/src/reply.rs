@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use libfuzzer_sys::arbitrary::{Result, Unstructured};
 
-/// Deeper than any reply of ours.
+/// The nesting limit for arrays. It is deeper than any reply that the library expects.
 const DEEPEST: usize = 4;
 
 /// Any valid reply, or occasionally raw bytes.
@@ -61,7 +61,7 @@ fn integer(data: &mut Unstructured<'_>) -> Result<i64> {
     })
 }
 
-/// Short, or as long as the rest.
+/// Takes up to 47 bytes from the input.
 fn text(data: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let length = usize::from(data.arbitrary::<u8>()? % 48).min(data.len());
     Ok(data.bytes(length)?.to_vec())
@@ -74,7 +74,7 @@ fn line(kind: u8, data: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()
     Ok(())
 }
 
-/// A text.
+/// Encodes a RESP bulk string.
 pub(crate) fn bulk(text: &[u8]) -> Vec<u8> {
     let mut bytes = format!("${}\r\n", text.len()).into_bytes();
     bytes.extend(text);
@@ -106,7 +106,7 @@ pub(crate) fn usual(command: &[Vec<u8>]) -> Vec<u8> {
     }
 }
 
-/// The scripts are told apart by how many keys and arguments they have.
+/// Returns a plausible reply to a script, which it recognizes by its key and argument counts.
 fn script(command: &[Vec<u8>]) -> Vec<u8> {
     let keys: usize = command
         .get(2)
@@ -114,7 +114,7 @@ fn script(command: &[Vec<u8>]) -> Vec<u8> {
         .unwrap_or_default();
     let arguments = command.len().saturating_sub(3 + keys);
     match (keys, arguments) {
-        // inspect; a fencing token is asked for in the same way, and is then an error.
+        // inspect (a request for a fencing token looks the same, and fails on this reply)
         (1, 0) => b"$-1\r\n".to_vec(),
         // raise
         (1, 1) => b":0\r\n".to_vec(),

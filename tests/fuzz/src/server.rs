@@ -9,12 +9,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::reply;
 
-/// All servers of one input, whatever their address.
+/// A fake server that answers on every address.
 #[derive(Clone)]
 pub(crate) struct Server(Arc<Mutex<Script>>);
 
 struct Script {
-    /// What is left of the input: each command takes some.
+    /// The remaining fuzzer input. Each command consumes some of it.
     data: Vec<u8>,
     sent: Vec<Vec<u8>>,
 }
@@ -32,7 +32,7 @@ impl Server {
         self.script().sent.iter().any(|reply| texts(reply).any(&is))
     }
 
-    /// `None`: the connection breaks.
+    /// Returns the reply to a command, or `None` to close the connection.
     fn reply_to(&self, command: &[Vec<u8>]) -> Option<Vec<u8>> {
         let mut script = self.script();
         let mut data = Unstructured::new(&script.data);
@@ -75,7 +75,7 @@ impl Network for Server {
     }
 }
 
-/// Ends with the connection, on either side.
+/// Answers commands until either side closes the connection.
 async fn serve(server: Server, mut stream: DuplexStream) -> io::Result<()> {
     let mut received = Vec::new();
     loop {
@@ -92,7 +92,7 @@ async fn serve(server: Server, mut stream: DuplexStream) -> io::Result<()> {
     }
 }
 
-/// The first whole command, and how long it is. The client is trusted to send arrays of texts.
+/// Parses the first command, if it is complete. Returns its words and its length in bytes.
 fn command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     let (count, mut at) = header(bytes, 0)?;
     let mut words = Vec::new();
@@ -104,7 +104,9 @@ fn command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     (at <= bytes.len()).then_some((words, at))
 }
 
-/// `*3\r\n` or `$3\r\n`: the number, and what comes after it.
+/// Parses a header such as `*3\r
+/// ` or `$3\r
+/// `. Returns the number and the offset after it.
 fn header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let rest = bytes.get(at + 1..)?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;

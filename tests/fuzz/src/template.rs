@@ -11,9 +11,9 @@ use template::{Access, Part, Placeholder};
 #[path = "../../../lock-macros/src/template.rs"]
 mod template;
 
-/// What separates one value from the next.
+/// The characters that can separate two placeholders in a template.
 const SEPARATORS: [char; 4] = [':', '/', '|', '#'];
-/// Between the template and the values in the input, and between two values.
+/// Separates the template and each value in the input.
 const NEXT: char = '\u{1e}';
 
 fuzz_target!(|text: &str| {
@@ -95,7 +95,7 @@ fn values_of(key: &str, parts: &[Part]) -> Vec<String> {
                 rest = "";
             }
             (Part::Placeholder(_), Some(Part::Literal(text))) => {
-                // Without one, it is the end of the template.
+                // Only the template's last literal can lack a separator.
                 let end = match text.find(SEPARATORS) {
                     Some(before) => rest.find(SEPARATORS).expect("values have no separators") - before,
                     None => rest.len() - text.len(),

@@ -10,9 +10,9 @@ use libfuzzer_sys::fuzz_target;
 use lock_runtime::simulation::{Connecting, Network};
 use lock_runtime::{LockError, LockManager, LockManagerBuilder};
 
-/// Stands for the password in the input, where it is part of the URL.
+/// Marks where the password is inserted into the input.
 const PASSWORD: char = '\u{1e}';
-/// In lower case, as hosts and schemes are made.
+/// The password. It is lowercase, because URL parsing lowercases hosts and schemes.
 const SECRET: &str = "s3cr3t";
 const ENDS_OF_HOSTS: [char; 4] = ['/', '?', '#', '\n'];
 
@@ -42,7 +42,7 @@ fuzz_target!(|data: &[u8]| {
     assert_no_password(&logs);
 });
 
-/// As one URL or as a list of servers, each with a line of its own.
+/// Configures `url` as a single URL, or as a Redlock list with one server per line.
 fn builder(url: &str, flags: u8) -> LockManagerBuilder {
     let builder = LockManager::builder()
         .network(Arc::new(Nowhere))
@@ -66,13 +66,13 @@ async fn connect(builder: LockManagerBuilder) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Inserts the password. Returns `None` unless each marker is after the user's colon or in a query
-/// value, because elsewhere it would be a host or a path.
+/// Replaces each marker with the password. Returns `None` if a marker is outside the URL's password
+/// field and query values, where it would not be a secret.
 fn with_password(text: &str) -> Option<String> {
     let mut url = String::new();
     for (index, piece) in text.split(PASSWORD).enumerate() {
         if index > 0 {
-            // Of the last server in a list of them.
+            // In a list of servers, the marker belongs to the last line so far.
             let (scheme, rest) = url.lines().last()?.split_once("://")?;
             // `unix:/path/with://in.it` is a path.
             if !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {

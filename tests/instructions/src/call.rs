@@ -7,7 +7,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::runtime::Builder;
 use tokio::task::{JoinHandle, yield_now};
 
-/// How many tasks want one lock at a time.
+/// The number of tasks that contend for one lock.
 const TASKS: u64 = 8;
 
 #[distributed_lock(key = "order:<id>", on_conflict = "retry", manager = locks)]
@@ -29,7 +29,7 @@ async fn alone(locks: LockManager, count: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// By hand, without the attribute.
+/// Acquires and releases guards, without the attribute.
 async fn guards(locks: LockManager, count: u64) -> Result<(), LockError> {
     for number in 0..count {
         let guard = locks.lock(format!("order:{}", number % 64)).acquire().await?;

@@ -9,8 +9,8 @@ use proc_macro2::TokenStream;
 
 use error::Errors;
 
-// A crate of procedural macros exports nothing else, so its modules are compiled in: here, at the
-// root, where they look for each other.
+// A proc-macro crate cannot export functions, so its modules are included by path. They must be at
+// the crate root, because they import each other through `crate::`.
 #[path = "../../../lock-macros/src/args.rs"]
 mod args;
 #[path = "../../../lock-macros/src/async_trait.rs"]

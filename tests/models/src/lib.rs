@@ -16,12 +16,12 @@ pub mod redlock;
 /// A key's ttl, in ticks.
 pub const TTL: u8 = 3;
 
-/// The clients' current time, which is constant. A tick instead decrements every stored time, down
-/// to 0. This keeps the number of states finite.
+/// The current time, which is constant. To keep the number of states finite, a tick decrements
+/// every stored time instead, down to 0.
 pub const NOW: u8 = TTL;
 
-/// How much earlier than by a client's clock a server may expire a key.
+/// The number of ticks by which a server with a fast clock may expire a key early.
 pub const SKEW: u8 = 1;
 
-/// What a client subtracts from the ttl to allow for that (see `lease::state::deadline`).
+/// The ticks that a client subtracts from the ttl to allow for [`SKEW`].
 pub const DRIFT: u8 = 1;

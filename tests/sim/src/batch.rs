@@ -12,10 +12,10 @@ use crate::{Outcome, run};
 /// How often the progress is reported.
 const PROGRESS: Duration = Duration::from_secs(5);
 
-/// How many servers a seed's run has.
+/// The number of servers to simulate for each seed.
 #[derive(Debug, Clone, Copy)]
 pub enum Servers {
-    /// One for even seeds, five for odd ones.
+    /// One server for even seeds, and five for odd seeds.
     Both,
     /// The same number for all seeds.
     Always(usize),
@@ -25,7 +25,7 @@ pub enum Servers {
 pub struct Batch {
     /// The seeds.
     pub seeds: Range<u64>,
-    /// How many servers each has.
+    /// The number of servers for each seed.
     pub servers: Servers,
     /// The number of threads.
     pub threads: usize,
@@ -36,17 +36,17 @@ pub struct Batch {
 pub struct Summary {
     /// The number of seeds that were run.
     pub seeds: u64,
-    /// The sum of their counts.
+    /// The event counts of all runs.
     pub tally: Tally,
     /// The runs that had a violation.
     pub failed: Vec<Outcome>,
-    /// How long all of it took.
+    /// The real time that the batch took.
     pub took: Duration,
     simulated: Duration,
 }
 
 impl Servers {
-    /// How many servers the run of a seed has.
+    /// Returns the number of servers for this seed.
     pub fn of(self, seed: u64) -> usize {
         match self {
             Self::Both if seed.is_multiple_of(2) => 1,

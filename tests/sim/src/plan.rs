@@ -7,10 +7,10 @@ use fastrand::Rng;
 
 use crate::server::{Patch, Version};
 
-/// One run.
+/// The parameters and faults of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The rest of the plan follows from it.
+    /// The seed from which the plan is derived.
     pub seed: u64,
     /// The number of servers. More than one means Redlock.
     pub servers: usize,
@@ -22,15 +22,15 @@ pub struct Plan {
     pub workers: usize,
     /// The number of locks.
     pub keys: usize,
-    /// How many of ten calls let others hold the lock at the same time. Only with one server.
+    /// How many calls in ten use a shared lock or permits. Redlock runs ignore it.
     pub sharing: u32,
-    /// The time in which there are faults.
+    /// The length of the initial phase in which faults occur.
     pub chaos: Duration,
-    /// The longest time that a message needs without a fault.
+    /// The maximum latency of a healthy link.
     pub latency: Duration,
     /// The ttls of the leases.
     pub ttls: Vec<Duration>,
-    /// How much faster each server's clock runs, in millionths.
+    /// How much faster each server's clock runs, in parts per million.
     pub rates: Vec<i64>,
     /// How far each server's clock is ahead, in microseconds.
     pub ahead: Vec<i64>,
@@ -41,7 +41,7 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// The machines that no fault affects. They must not lose a lease.
     pub spared: Range<usize>,
-    /// A bug that the servers put into the scripts. Only tests set one.
+    /// A bug to inject into the Lua scripts. Only tests set it.
     pub patch: Option<Patch>,
 }
 
@@ -70,24 +70,24 @@ pub enum Kind {
     CutFrom(usize, usize),
     /// A machine reaches no server.
     Isolate(usize),
-    /// Messages between a machine and a server need up to this time.
+    /// Messages between a machine and a server are delayed by up to this time.
     Slow(usize, usize, Duration),
     /// The server's process ends, and starts again at the end of the fault.
     Crash {
         /// The number of the server.
         server: usize,
-        /// True if the data is still there after the start.
+        /// True if the data survives the restart.
         keeps: bool,
         /// True if its clients do not notice that their connections are closed.
         silent: bool,
     },
-    /// The server hangs; its kernel continues.
+    /// The server process hangs, but its host still receives data.
     Freeze(usize),
     /// The server has no memory left.
     Full(usize),
-    /// SCRIPT FLUSH.
+    /// The server drops its script cache (`SCRIPT FLUSH`).
     ForgetScripts(usize),
-    /// FLUSHALL.
+    /// The server drops all its data (`FLUSHALL`).
     ForgetAll(usize),
     /// The client's process is paused.
     Pause(usize),
@@ -97,8 +97,8 @@ pub enum Kind {
     Jump(usize, i64),
 }
 
-/// The library uses different commands with each. The first two have their own conditional delete.
-/// The third needs a script to release, and the last also to acquire.
+/// Each version takes a different code path in the library. The first two have a conditional
+/// delete. Redis 7.0 needs a script to release, and 6.2 also needs one to acquire.
 const VERSIONS: [Version; 4] = [
     Version::VALKEY_9_1,
     Version::REDIS_8_6,
@@ -106,7 +106,7 @@ const VERSIONS: [Version; 4] = [
     Version::REDIS_6_2,
 ];
 
-/// The largest clock drift that stays within the 1 % that leases tolerate, in millionths.
+/// A clock drift just below the 1 % that leases tolerate, in parts per million.
 const WITHIN: i64 = 9_000;
 
 impl Plan {
@@ -157,8 +157,8 @@ impl Plan {
         plan
     }
 
-    /// A plan in which only a part fails: the link of one machine to a single server, or a minority
-    /// of several servers. That minority fails from the start, so no lease depends on it.
+    /// Returns a plan with a partial outage. With one server, one machine's link fails. With
+    /// several, a minority is unreachable from the start, so no lease depends on it.
     pub fn partial(seed: u64, servers: usize) -> Self {
         let (mut plan, mut rng) = (Self::new(seed, servers), Rng::with_seed(seed));
         (plan.beyond, plan.rates, plan.chaos) = (false, vec![0; servers], millis(5_000));
@@ -182,14 +182,13 @@ impl Plan {
         plan
     }
 
-    /// The longest lease of the run.
+    /// Returns the longest ttl of the run.
     pub fn longest(&self) -> Duration {
         self.ttls.iter().copied().max().unwrap_or_default()
     }
 
-    /// Adds this scenario three times: a machine reaches a bare majority, and some of those servers
-    /// lose their data. Without the delayed restart, they could form a second majority with the
-    /// others.
+    /// Adds faults in which a machine reaches only a bare majority, and some of those servers then
+    /// lose their data. Only the delayed restart prevents a second majority.
     fn bare_majority_loses_data(&mut self, rng: &mut Rng, minority: usize) {
         let longest = u64::try_from(self.longest().as_millis()).unwrap_or(1_000);
         for _ in 0..3 {

@@ -12,9 +12,9 @@ use crate::world::World;
 /// The result of a run.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// How many servers it had.
+    /// The number of servers.
     pub servers: usize,
     /// The number of events of each kind.
     pub tally: Tally,
@@ -24,7 +24,7 @@ pub struct Outcome {
     pub hash: u64,
     /// The number of lines in the trace.
     pub events: u64,
-    /// How long it took in the simulated world.
+    /// The simulated duration of the run.
     pub simulated: Duration,
     /// Whether a server has applied the plan's patch to a script.
     pub patched: bool,

@@ -1,5 +1,5 @@
-//! The scenario `store-etcd`: a call and a takeover on a cluster of three whose leader is 20 ms away,
-//! beside etcd's own Lock service.
+//! The scenario `store-etcd` compares `lock-etcd` with etcd's own Lock service. It times a call and
+//! a takeover on a three-node cluster, at a round-trip time of 20 ms.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ async fn main() -> Result<()> {
     };
     let (holder, waiter) = (manager().await?, manager().await?);
     let client = Client::connect(&endpoints, None).await?;
-    // The Lock service gives one key to all who share a lease, so each caller needs its own.
+    // The Lock service treats callers with the same etcd lease as one holder, so each gets its own.
     let lock = async |name: &str| {
         let mut client = client.clone();
         let lease = client.lease_grant(30, None).await?.id();

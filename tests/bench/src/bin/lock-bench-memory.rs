@@ -88,7 +88,8 @@ async fn waiters(locks: &LockManager, count: usize) -> Result<f64> {
     Ok(bytes)
 }
 
-/// Prints the bytes that the burst has left in all, and the latency after it against that before.
+/// Runs a burst of calls. Prints the heap growth in bytes, and the ratio of the latency after the
+/// burst to the latency before it.
 async fn burst(locks: &LockManager, count: usize) -> Result<()> {
     let (latency_before, before) = (median_latency(locks).await?, settled().await);
     let call = |number: usize| {

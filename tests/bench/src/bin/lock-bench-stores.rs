@@ -42,7 +42,7 @@ async fn main() -> Result<()> {
     if flags.sqlite {
         let rounds = if flags.quick { 3 } else { 41 };
         for journal in ["DELETE", "WAL"] {
-            // In a task, as a request handler is. The main thread would add a hop to both variants.
+            // Spawn a task, as a server would. The main thread would add a thread switch to each call.
             tokio::spawn(sqlite(journal, rounds)).await??;
         }
     }
@@ -100,7 +100,7 @@ async fn kubernetes(rtt: Option<Duration>, trials: u32) -> Result<()> {
     let server = ApiServer::start();
     let proxy = rtt.map(|rtt| Proxy::with_rtt(server.port(), rtt));
     let config = &server.config(proxy.as_ref().map_or(server.port(), Proxy::port), "default", None);
-    // The leaders stop at evenly spread moments of the peer's interval, one trial at a time.
+    // Spread the trials' stop times evenly over the other library's polling interval.
     let stop_after = |trial: u32| Duration::from_secs(1) + PEER_INTERVAL * (2 * trial + 1) / (2 * trials);
     let (ours, peer) = tokio::try_join!(
         try_join_all((0..trials).map(|trial| our_failover(config, trial, stop_after(trial)))),
@@ -138,7 +138,7 @@ async fn our_failover(config: &Path, trial: u32, stop_after: Duration) -> Result
     Ok(time.as_secs_f64() * 1e3)
 }
 
-/// The same for kube-leader-election.
+/// Like `our_failover`, but with kube-leader-election.
 async fn peer_failover(config: &Path, trial: u32, stop_after: Duration) -> Result<f64> {
     let candidate = async |holder: &str| {
         let parameters = LeaseLockParams {

@@ -12,7 +12,6 @@ use super::{Client, name};
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// Its provider.
 #[derive(Clone)]
 pub(crate) struct DistributedLock(Arc<RedisLockProvider>);
 

@@ -19,12 +19,12 @@ pub(crate) use rslock::Rslock;
 /// The ttl of all locks, which is far longer than any body.
 pub(crate) const TTL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// A client of one library, connected.
+/// A connected client of one library.
 pub(crate) trait Client: Clone + Send + Sync + 'static {
     /// Acquires and releases a free lock.
     fn cycle(&self, key: u32) -> impl Future<Output = Result<()>> + Send;
 
-    /// Waits for the lock, runs the body, releases.
+    /// Waits for the lock, runs the body, and releases the lock.
     fn enter<B: Future<Output = ()> + Send>(&self, key: u32, body: B) -> impl Future<Output = Result<()>> + Send;
 }
 

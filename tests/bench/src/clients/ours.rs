@@ -26,7 +26,7 @@ async fn contended<B: Future<Output = ()> + Send>(key: u32, body: B) -> Result<(
     Ok(())
 }
 
-/// One server, or a majority of several.
+/// Returns a Redis URL for one server, and a Redlock URL for several.
 fn url(servers: &[String]) -> String {
     match servers {
         [one] => one.clone(),
@@ -37,10 +37,9 @@ fn url(servers: &[String]) -> String {
     }
 }
 
-/// Connects a manager.
 pub(crate) async fn manager(servers: &[String], hand_off: bool) -> Result<LockManager> {
-    // Without a namespace, so that keys are on the server as every other library has them. No other
-    // client polls, so the lock need not be left free.
+    // An empty namespace gives the same key names as the other libraries use. No polling client
+    // competes here, so the lock need not be left free for one.
     let builder = LockManager::builder()
         .url(url(servers))
         .namespace("")
@@ -65,10 +64,9 @@ impl Client for Ours {
     }
 }
 
-/// How many permits there are.
 pub(crate) const PERMITS: u32 = 4;
 
-/// Guards without the attribute, in the mode of `kind`.
+/// Acquires guards without the attribute. `kind` selects the lock mode.
 #[derive(Clone)]
 pub(crate) struct Guards {
     manager: LockManager,

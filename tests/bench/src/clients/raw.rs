@@ -15,11 +15,11 @@ use super::{Client, TTL, name};
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 const POLL: Duration = Duration::from_millis(10);
 
-/// One server.
+/// A lock on a single server.
 #[derive(Clone)]
 pub(crate) struct Raw {
     connection: MultiplexedConnection,
-    /// The hash of the script.
+    /// The SHA-1 hash of the release script.
     release: String,
 }
 
@@ -27,8 +27,8 @@ pub(crate) struct Raw {
 #[derive(Clone)]
 pub(crate) struct RawMajority(Vec<Raw>);
 
-/// The redis crate leaves Nagle's algorithm on. With a delay, that costs concurrent requests an
-/// extra round trip, which would flatter this library.
+/// Disables Nagle's algorithm if there is a round-trip time. It would cost concurrent requests an
+/// extra round trip, and make the comparison unfair.
 async fn connect(url: &str, rtt: Duration) -> Result<MultiplexedConnection> {
     let settings = TcpSettings::default().set_nodelay(!rtt.is_zero());
     let client = redis::Client::open(url.into_connection_info()?.set_tcp_settings(settings))?;

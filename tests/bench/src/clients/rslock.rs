@@ -1,4 +1,4 @@
-//! The peer rslock: polls, after a random pause.
+//! The rslock crate, which retries after a random pause.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,12 +9,11 @@ use rslock::LockManager;
 
 use super::{Client, TTL, name};
 
-/// Its manager.
 #[derive(Clone)]
 pub(crate) struct Rslock(Arc<LockManager>);
 
 impl Rslock {
-    /// `pause` replaces its default for the longest pause between two attempts.
+    /// `pause` overrides rslock's longest pause between two attempts.
     pub(crate) fn open(servers: &[String], pause: Option<Duration>) -> Rslock {
         let mut manager = LockManager::new(servers.to_vec());
         if let Some(pause) = pause {

@@ -1,4 +1,4 @@
-//! Plots, as SVG: the distributions of a scenario's samples.
+//! Plots the distribution of a scenario's samples as SVG.
 
 use std::path::Path;
 
@@ -64,7 +64,7 @@ fn draw(
     Ok(())
 }
 
-/// The share of the samples that are not above each of them, in percent.
+/// Returns the points of the cumulative distribution: each sample and its percentile.
 fn steps(samples: &[f64], low: f64) -> Vec<(f64, f64)> {
     let mut sorted: Vec<_> = samples.iter().map(|value| value.max(low)).collect();
     sorted.sort_by(f64::total_cmp);

@@ -83,7 +83,7 @@ impl Scenario {
         &mut self.variants[index]
     }
 
-    /// The median of the ratios of `variant` to `base` within each round.
+    /// Divides `variant`'s figure by `base`'s in each round, and returns the median.
     pub(crate) fn ratio(&self, variant: &Variant, base: &str, figure: &str) -> Option<f64> {
         let base = self.variants.iter().find(|variant| variant.name == base)?;
         statistics::ratio(&variant.values(figure), &base.values(figure))

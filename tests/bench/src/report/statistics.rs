@@ -10,7 +10,7 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     Some(f64::midpoint(*sorted.get(middle - 1)?, upper))
 }
 
-/// The percentile `part` (0 to 1), by the nearest rank.
+/// Returns the nearest-rank percentile. `part` is between 0 and 1.
 pub(crate) fn percentile(values: &[f64], part: f64) -> Option<f64> {
     let sorted = sorted(values);
     let rank = (part * sorted.len() as f64).ceil() as usize;
@@ -71,13 +71,13 @@ mod tests {
     fn ratio_compares_values_of_same_round() {
         // The machine was twice as slow in the second round.
         assert_eq!(ratio(&[11.0, 22.0, 11.0], &[10.0, 20.0, 10.0]), Some(1.1));
-        // A round that only one of them has is ignored.
+        // A round that is missing from either list is ignored.
         assert_eq!(ratio(&[11.0], &[10.0, 20.0]), Some(1.1));
         assert_eq!(ratio(&[], &[10.0]), None);
     }
 
     #[test]
-    fn thinning_keeps_both_ends() {
+    fn downsampling_keeps_minimum_and_maximum() {
         let values: Vec<_> = (0..1000).map(f64::from).collect();
         let thin = thinned(&values, 11);
         assert_eq!((thin.len(), thin[0], thin[10]), (11, 0.0, 999.0));

@@ -15,7 +15,7 @@ use crate::server::Server;
 
 const OURS: &str = "ours";
 const BASELINE: &str = "baseline";
-/// They run in the scenario `calls-retry`.
+/// The other libraries, which run only in the scenario `calls-retry`.
 const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
 
 /// The name, the function, the number of processes, the tasks in each, and the round-trip time in
@@ -45,7 +45,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
             continue;
         }
         let server = Server::start(rtt(bench, case));
-        // The server's time would include the warm-up of a job worker.
+        // Omit the server's CPU time for jobs, because it would include the worker's warm-up.
         if call != Call::Job {
             scenario = scenario.figures(&[("server CPU", "µs/call")]);
         }
@@ -113,7 +113,7 @@ fn compare(
 ) -> Result<()> {
     variants.push(OURS);
     variants.extend(bench.baseline().map(|_| BASELINE));
-    // On loopback, the ratios of single rounds vary by a fifth.
+    // On loopback, results vary by about 20 % between rounds, so run more rounds.
     let rounds = if milliseconds > 0 { 3 } else { 7 };
     bench.rounds(&mut scenario, bench.size(rounds, 2), &variants, run);
     bench.finish(scenario)
@@ -130,7 +130,7 @@ fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl Fn
         namespace: calls::new_namespace(),
         call,
         tasks,
-        // A job takes several round trips.
+        // A job takes several round trips, so measure for longer.
         time: bench.window() * if call == Call::Job { 3 } else { 1 },
     };
     calls::measure(&program, &plan, processes, ready)

@@ -1,4 +1,4 @@
-//! Row `handoff`: the time from a release until the next holder's body starts in another process.
+//! Scenario `handoff`: the time from a release until the next holder starts in another process.
 
 use anyhow::Result;
 

@@ -1,5 +1,4 @@
-//! Scenarios `memory-*`: the client's heap for each lease that is held, for each caller that waits, and
-//! after a burst.
+//! Scenarios `memory-*`: the client's heap usage per held lease, per waiter, and after a burst.
 
 use std::process::Command;
 
@@ -8,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use crate::bench::{Bench, Measured};
 use crate::report::Scenario;
 
-/// Measures the scenarios, in processes of their own, because counting costs time.
+/// Runs each scenario in a separate program, because the counting allocator is slow.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     let (leases, waiters) = bench.size((100_000, 10_000), (10_000, 1_000));
     let lease = Scenario::new("memory-lease", &format!("client heap for each of {leases} held leases"));

@@ -16,7 +16,7 @@ use crate::bench::Bench;
 
 pub(crate) use uncontended::own_keys;
 
-/// Measures the scenarios that run once, however many servers there are.
+/// Runs the scenarios that are not repeated for each Redis version.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
     uncontended::run(bench)?;

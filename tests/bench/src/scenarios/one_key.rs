@@ -18,18 +18,17 @@ const VARIANTS: [(&str, Kind); 4] = [
     ("ours", Kind::Ours),
     ("ours, without hand-off", Kind::OursWithoutHandOff),
 ];
-/// The time for all workers to receive their start time.
+/// The delay before the common start, so that all workers receive the start time first.
 const AHEAD: Duration = Duration::from_millis(30);
 
-/// The workload.
 #[derive(Clone, Copy)]
 struct Load {
     processes: u32,
-    /// In each process.
+    /// The number of tasks in each process.
     tasks: u32,
     each: u32,
     body_microseconds: u64,
-    /// How many may have the key at the same time.
+    /// The number of tasks that may hold the lock at once.
     holders: u32,
 }
 
@@ -79,8 +78,8 @@ fn measure(bench: &Bench, scenario: Scenario, load: Load, variants: &[(&'static 
         .samples("ms from the call to the body")
         .note("Fair is the number of tasks times the mean length of a body.");
     let server = bench.server();
-    // The holds follow one another, and each takes at least a round trip. All tasks stay, and make
-    // fewer calls.
+    // Each hold takes at least a round trip. To limit the run time, reduce the calls per task but
+    // keep the number of tasks.
     let tasks = load.processes * load.tasks;
     let turns = bench.steps(tasks * load.each / load.holders, 1);
     let load = Load {
@@ -111,7 +110,7 @@ fn prepared(server: &Server, kind: Kind, load: Load) -> Result<Vec<Worker>> {
     Ok(workers)
 }
 
-/// Lets all processes begin at the same time, and waits for their ends.
+/// Starts all workers at the same time, and waits for their outcomes.
 fn together(mut workers: Vec<Worker>) -> Result<Vec<Outcome>> {
     let begin = clock::now() + u64::try_from(AHEAD.as_nanos())?;
     workers.iter_mut().try_for_each(|worker| worker.go(begin))?;
@@ -181,7 +180,7 @@ mod tests {
                 .collect(),
             ..Outcome::default()
         };
-        // Of 10 ms, 8 with a body of 2 ms each.
+        // Four bodies of 2 ms each keep the lock in use for 8 of 10 ms.
         let outcomes = [process(&[(0, 2), (4, 6)]), process(&[(2, 4), (8, 10)])];
         let load = Load {
             processes: 2,

@@ -1,4 +1,4 @@
-//! Row `redlock`: five servers, with and without one that is paused.
+//! Scenario `redlock`: five servers, either all healthy or with one paused.
 
 use anyhow::Result;
 

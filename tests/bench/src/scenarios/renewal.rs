@@ -1,4 +1,4 @@
-//! Row `renewal`: the cost of keeping many leases alive.
+//! Scenario `renewal`: the cost of keeping many leases alive.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {
             least = least.min(left);
         }
     }
-    // Only renewals: nothing is acquired or released in this time.
+    // The worker neither acquires nor releases during the measurement, so all usage is from renewals.
     let outcome: Outcome = worker.outcome()?;
     let renewals = server.calls("pexpire");
     ensure!(

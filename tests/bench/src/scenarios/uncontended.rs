@@ -45,7 +45,7 @@ fn many_tasks(bench: &Bench) -> Task {
     Task::OwnKeys { tasks: 64, time }
 }
 
-/// The first variant is the base.
+/// Runs `task` with each variant, and compares the others with the first.
 fn measure(bench: &Bench, scenario: Scenario, variants: &[(&'static str, Kind)], task: Task) -> Result<()> {
     if !bench.wants(&scenario.name) {
         return Ok(());

@@ -82,7 +82,7 @@ async fn run<C: Client>(client: C, workload: &Workload) -> Result<Outcome> {
 
 /// Reports that the worker is ready, and waits for the start time.
 async fn ready() -> Result<Started> {
-    // Nothing else runs on this task, and the connections have threads of their own.
+    // Blocking on stdin is harmless here, because the measurement has not started yet.
     let begin: u64 = {
         send(&"ready")?;
         line()?.trim().parse().context("a moment to begin at")?
@@ -97,7 +97,7 @@ async fn ready() -> Result<Started> {
     })
 }
 
-/// When the timed part began.
+/// The clock and the CPU time at the start of the measurement.
 struct Started {
     at: u64,
     processor: u64,

@@ -39,7 +39,7 @@ pub(super) async fn hold(workload: &Workload) -> Result<Outcome> {
     .await?;
     let held: Vec<_> = held.into_iter().flatten().collect();
 
-    // Leases that were acquired in one burst are renewed in bursts, which the measurement includes.
+    // The leases were acquired in a burst, so their renewals also come in bursts.
     let started = ready().await?;
     let before = counted();
     tokio::time::sleep(Duration::from_secs(seconds)).await;

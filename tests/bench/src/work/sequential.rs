@@ -10,7 +10,7 @@ use crate::clock::{micros, now};
 use crate::protocol::Outcome;
 use crate::report::Failures;
 
-/// One call after the other on 100 rotating keys.
+/// The number of keys that `sequential` rotates through.
 const KEYS: u32 = 100;
 
 pub(super) async fn sequential(client: &impl Client, warm: u32, cycles: u32) -> Result<Outcome> {

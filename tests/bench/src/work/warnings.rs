@@ -1,4 +1,4 @@
-//! A tracing subscriber that counts the warnings which say that a renewal is late or a lease lost.
+//! A tracing subscriber that counts warnings about late renewals and lost leases.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// How many there were so far.
+/// Returns the number of warnings so far.
 pub(super) fn counted() -> u64 {
     COUNT.load(Ordering::Relaxed)
 }

@@ -1,5 +1,4 @@
-//! Temporaries of the body's tail expression are dropped by the rules of the edition of the
-//! function's own crate.
+//! Temporaries in a body's tail expression follow the drop order of the user's edition.
 
 #![allow(
     missing_docs,

@@ -5,18 +5,19 @@ use stateright::{Model, Property};
 use super::{Claim, Holders, Lock, Safeguard, State, properties};
 use crate::{DRIFT, TTL};
 
-/// One step. The number is the claim, or the lock whose key is deleted.
+/// One step of the model. The field is the index of a claim, or of a lock for `Delete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Time passes, on all clocks.
     Tick,
     /// An operator deletes the key.
     Delete(usize),
-    /// Requests all keys. In a cluster, requests the next one or releases the first.
+    /// The claim requests all its keys. In a cluster, it requests one key per step, and releases
+    /// its first key after a refusal.
     Acquire(usize),
-    /// Renews. After the deadline, this stands for a delayed request.
+    /// The claim renews its locks. After its deadline, this models a delayed request.
     Renew(usize),
-    /// Releases its locks, even after the deadline, or stops waiting.
+    /// The claim releases its locks, even after its deadline, or stops waiting.
     End(usize),
 }
 
@@ -136,7 +137,7 @@ impl Holders {
             let is_held = state.locks[lock].renew(self, claim);
             state.overtook |= had_expired && is_held && self.passes(state, lock, claim);
             let own = &mut state.claims[claim];
-            // A lease that is lost stays so.
+            // A renewal cannot revive a lost lease.
             own.left = if is_held && own.left > 0 { TTL - DRIFT } else { 0 };
         }
     }
@@ -159,7 +160,7 @@ impl Holders {
         state.locks[lock].admits(self, claim, &self.before(state, lock, claim))
     }
 
-    /// Those who wait for the lock and come before the claim.
+    /// Returns the waiters that are ahead of `claim` in the lock's queue.
     fn before(&self, state: &State, lock: usize, claim: usize) -> Vec<usize> {
         let waits = |waiter: &usize| state.claims[*waiter].queue == Some(lock);
         let has_place = self.has(Safeguard::OldestFirst) || waits(&claim);

@@ -3,11 +3,11 @@
 use super::{Holders, MAX_CLAIMS, Mode, Safeguard};
 use crate::TTL;
 
-/// What the server has of one lock, without its queue.
+/// The server's state for one lock, excluding the wait queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Lock {
-    /// The claim that created the key, whose mode all holders share, and the ticks until it
-    /// expires.
+    /// The claim that created the key, and the ticks until the key expires. All holders have that
+    /// claim's mode.
     pub key: Option<(usize, u8)>,
     /// The holder set: the ticks until each claim's entry expires.
     pub set: [Option<u8>; MAX_CLAIMS],
@@ -23,7 +23,7 @@ impl Lock {
         self.set[claim].is_some() || rules.is_exclusive(claim) && self.is_of(rules, claim)
     }
 
-    /// Whether the claim can get the lock now, if the claims in `before` have waited longer.
+    /// Whether the claim can get the lock now. `before` lists the waiters ahead of it.
     pub(super) fn admits(&self, rules: &Holders, claim: usize, before: &[usize]) -> bool {
         let ignores = |safeguard| rules.claims[claim].0 == Mode::Shared && !rules.has(safeguard);
         let fits = self.key.is_none() || self.is_of(rules, claim) || ignores(Safeguard::SharedComparesMode);
@@ -34,7 +34,7 @@ impl Lock {
         fits && before.iter().all(joins) && holders + before.len() < limit
     }
 
-    /// Gives the lock to a claim that it admits.
+    /// Grants the lock to the claim. The caller must have checked `admits`.
     pub(super) fn grant(&mut self, rules: &Holders, claim: usize) {
         let group = self.key.filter(|_| !rules.is_exclusive(claim));
         self.key = Some((group.map_or(claim, |(first, _)| first), TTL));
@@ -56,7 +56,7 @@ impl Lock {
         is_held
     }
 
-    /// Ends the claim's own hold. The key then lives as long as the longest holder that is left.
+    /// Removes the claim from the holders. The key then expires with the last remaining holder.
     pub(super) fn release(&mut self, rules: &Holders, claim: usize) {
         let is_own = self.is_of(rules, claim);
         let was_in_set = self.set[claim].take().is_some();

@@ -21,24 +21,23 @@ pub const MAX_CLAIMS: usize = 4;
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A claim with n permits joins fewer than n holders, not n.
+    /// A claim with n permits is granted only if there are fewer than n holders.
     PermitsAreCounted,
     /// Holders that have expired are not counted.
     ExpiredAreNotCounted,
     /// A shared claim joins shared holders only.
     SharedComparesMode,
-    /// A shared claim is refused while a claim of another mode waits before it.
+    /// A shared claim is refused while a claim of another mode is ahead of it in the queue.
     SharedChecksQueue,
-    /// A claim that finds no key deletes the set of earlier holders before it starts a new one.
+    /// A claim that finds the key missing deletes the stale holder set.
     NewGroupDeletesOldSet,
     /// A renewal extends only an entry that has not expired.
     RenewalComparesTime,
-    /// The last one that leaves a set deletes the key only if it is that group's.
+    /// The last holder to leave deletes the key only if no other mode has taken it since.
     ReleaseComparesKey,
     /// Every change notifies the next eligible waiter, even if the lock is not free.
     EveryChangeNotifies,
-    /// A claim that goes from one queue to another is not refused because of waiters that came
-    /// after it.
+    /// A claim keeps its priority when it moves from one lock's queue to another's.
     OldestFirst,
     /// In a cluster, a claim gives its first key back when the second one is refused.
     FirstKeyIsGivenBack,
@@ -57,12 +56,12 @@ pub enum Mode {
     Permits(usize),
 }
 
-/// The claims, and the removed safeguard.
+/// The model's configuration.
 #[derive(Debug, Clone)]
 pub struct Holders {
-    /// The claims: the mode, and the keys in the caller's order.
+    /// Each claim's mode, and its keys in the order that the caller gave.
     pub claims: &'static [(Mode, &'static [usize])],
-    /// The two keys are on two nodes.
+    /// Whether the two keys are on different cluster nodes.
     pub is_cluster: bool,
     /// The safeguard that is removed.
     pub without: Option<Safeguard>,
@@ -75,7 +74,7 @@ pub struct State {
     pub locks: [Lock; 2],
     /// The claims.
     pub claims: [Claim; MAX_CLAIMS],
-    /// The claims that were refused and do not hold their locks yet, the oldest first.
+    /// The waiting claims, oldest first.
     pub order: Vec<usize>,
     /// In the last step, a claim overtook an older exclusive waiter.
     pub overtook: bool,
@@ -86,18 +85,17 @@ pub struct State {
 /// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Claim {
-    /// The number of keys that it has acquired. With all of them it is a holder, though it may have
-    /// lost them unnoticed.
+    /// The number of keys acquired. The claim counts as a holder once it has all its keys.
     pub taken: usize,
-    /// The ticks until its deadline, which counts from its first key.
+    /// The ticks until the lease expires. The countdown starts when the first key is granted.
     pub left: u8,
-    /// The lock in whose queue it is.
+    /// The lock that the claim is queued for.
     pub queue: Option<usize>,
-    /// It is in a queue, and was notified or its timer has fired.
+    /// Whether the waiting claim was woken, by a notification or by its timer.
     pub is_notified: bool,
-    /// In a cluster: it was refused, and has not yet given back what it has taken.
+    /// Whether the claim was refused a key and must still release its other key (cluster only).
     pub is_refused: bool,
-    /// The locks whose key an operator has deleted under it.
+    /// For each lock, whether an operator deleted the key while this claim held it.
     pub is_deleted: [bool; 2],
 }
 
@@ -110,7 +108,7 @@ impl Holders {
         self.claims[claim].0 == Mode::Exclusive
     }
 
-    /// The number of holders that claim `one` allows if `other` is among them.
+    /// Returns how many holders claim `one` allows, or 0 if it conflicts with claim `other`.
     fn limit(&self, one: usize, other: usize) -> usize {
         match (self.claims[one].0, self.claims[other].0) {
             (Mode::Shared, Mode::Shared) => MAX_CLAIMS,

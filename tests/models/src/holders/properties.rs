@@ -61,15 +61,15 @@ impl Holders {
         (0..self.claims.len()).all(|claim| is_so(0, claim) && is_so(1, claim))
     }
 
-    /// The active holders of each lock. Holders of a deleted key do not count, because they
-    /// continue until their next renewal.
+    /// Returns the active holders of each lock. It excludes holders of a deleted key, which cannot
+    /// notice the loss before their next renewal.
     fn groups(&self, state: &State) -> [Vec<usize>; 2] {
         let has = |claim: usize, lock| self.claims[claim].1.contains(&lock) && !state.claims[claim].is_deleted[lock];
         let holds = |claim, lock| has(claim, lock) && state.claims[claim].left > 0 && self.has_all(state, claim);
         [0, 1].map(|lock| (0..self.claims.len()).filter(|claim| holds(*claim, lock)).collect())
     }
 
-    /// Whether some claim gets its locks if all take turns.
+    /// Whether some claim gets its locks when the claims are scheduled round-robin.
     fn makes_progress(&self, state: &State) -> bool {
         let mut state = state.clone();
         for claim in (0..self.claims.len()).cycle().take(60) {

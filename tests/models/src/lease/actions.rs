@@ -5,32 +5,30 @@ use super::server::{Reply, Request};
 use super::{Lease, Safeguard, State};
 use crate::NOW;
 
-/// One step. The number is the claim.
+/// One step of the model. The `usize` is the index of a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Time passes, on all clocks.
     Tick,
-    /// The server's clock is fast: the key is gone a little early.
+    /// The key expires early, because the server's clock is fast.
     ExpireEarly,
-    /// `Call::request`: sends an acquire, or repeats it with the same token after an unknown
-    /// outcome.
+    /// The client sends an acquire, or retries it after an unknown outcome (`Call::request`).
     Acquire(usize),
     /// The request arrives at the server, which runs the script.
     Arrive(usize),
-    /// The reply arrives: `Call::start_lease`, `LeaseInner::apply_reply`.
+    /// The client receives the reply (`Call::start_lease`, `LeaseInner::apply_reply`).
     Receive(usize),
     /// The request times out or its connection breaks, so its outcome is unknown.
     TimeOut(usize),
-    /// A request that nobody waits for arrives after all.
+    /// A request reaches the server after the client has stopped waiting for its reply.
     ArriveLate(usize, Request),
-    /// It never arrives.
+    /// The network drops a request that the client has stopped waiting for.
     Lose(usize, Request),
-    /// The wait is over, or the caller dropped the call: `impl Drop for AcquireGuard`.
+    /// The wait times out, or the caller drops the call (`impl Drop for AcquireGuard`).
     GiveUp(usize),
-    /// `renewal::renew_batch`
+    /// The client sends a renewal (`renewal::renew_batch`).
     Renew(usize),
-    /// Sends a release, even after the deadline (`LeaseHandle::release`), and repeats it until
-    /// there is a reply (`ReleaseRetries::repeat`).
+    /// The client sends a release, even after the deadline, or retries it (`LeaseHandle::release`).
     Release(usize),
 }
 
@@ -43,7 +41,7 @@ impl Lease {
         for (claim, client) in state.clients.iter().enumerate() {
             if claim > 0 && state.clients[claim - 1] == *client && state.server.key.is_none_or(|key| key.owner != claim)
             {
-                // An identical client has the same actions.
+                // Skip a client that equals the previous one, because its actions are symmetric.
                 continue;
             }
             self.actions_of(claim, client, actions);
@@ -130,8 +128,7 @@ impl Lease {
             }
             Action::Release(claim) => {
                 let client = &mut state.clients[claim];
-                // The reply to a renewal that the release overtakes is ignored
-                // (`LeaseInner::apply_reply`).
+                // Ignore the reply to a renewal that is still in flight, as the runtime does.
                 client.stop_waiting();
                 client.phase = Phase::Releasing;
                 client.send(Request::Release);
@@ -145,8 +142,8 @@ impl Lease {
         reply
     }
 
-    /// The request timed out. An acquire: `AcquireGuard::finish` sees that the outcome is unknown.
-    /// A renewal: the old deadline stays. A release: it is sent again.
+    /// Abandons the pending request. An acquire's outcome is then unknown, a renewal leaves the
+    /// deadline unchanged, and a release is retried.
     fn time_out(&self, state: &mut State, claim: usize) {
         let client = &mut state.clients[claim];
         client.stop_waiting();
@@ -164,18 +161,17 @@ impl Lease {
             (Phase::Acquiring { .. }, Reply::Granted(fence)) => {
                 let deadline = Client::deadline(self, call.sent);
                 if NOW >= deadline {
-                    // `Call::start_lease`: too late, so it counts as unknown and is cleared up.
+                    // The grant arrived after its deadline, so the client must release it.
                     client.has_unknown_acquire = true;
                     return;
                 }
                 client.phase = Phase::Held { deadline, renewals: 0 };
                 state.seen.entered(fence);
             }
-            // `LockError::Conflict`; if an earlier reply was lost, `impl Drop for AcquireGuard`
-            // clears up.
+            // The lock is busy. The client still releases it if an earlier acquire got no reply.
             (Phase::Acquiring { .. }, _) => client.phase = self.after_acquiring(client),
             (Phase::Held { deadline, .. }, Reply::Extended) => {
-                // After the deadline the lease is lost, and stays so (`LeaseInner::apply_reply`).
+                // A reply after the deadline cannot revive the lease (`LeaseInner::apply_reply`).
                 if NOW < deadline
                     && let Phase::Held { deadline, .. } = &mut client.phase
                 {
@@ -183,14 +179,15 @@ impl Lease {
                     state.seen.renewed = true;
                 }
             }
-            // The reply to a release, or a renewal that finds the lease missing or taken. Only late
-            // acquires still need a release (`ReleaseRetries::give_up`).
+            // The lease was released or lost. Another release is needed only if an acquire is in
+            // flight.
             (Phase::Held { .. } | Phase::Releasing, _) => client.phase = self.after_release(client),
             (Phase::Idle | Phase::Over, _) => {}
         }
     }
 
-    /// `impl Drop for AcquireGuard`: without a hold, what may have been granted is deleted.
+    /// Returns the phase after a failed acquire. If the outcome is unknown, the client releases the
+    /// lock (`impl Drop for AcquireGuard`).
     fn after_acquiring(&self, client: &Client) -> Phase {
         if client.has_unknown_acquire && self.has(Safeguard::ReleaseAfterUnknown) {
             Phase::Releasing
@@ -199,8 +196,8 @@ impl Lease {
         }
     }
 
-    /// There was a definite reply. A lost acquire may still arrive, so it continues
-    /// (`LateRequest::Possible`).
+    /// Returns the phase after the lease has ended. The client keeps releasing while a delayed
+    /// acquire may still arrive (`LateRequest::Possible`).
     fn after_release(&self, client: &Client) -> Phase {
         if client.has_unknown_acquire && self.has(Safeguard::RepeatRelease) {
             Phase::Releasing

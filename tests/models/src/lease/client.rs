@@ -7,39 +7,39 @@ use crate::{DRIFT, NOW, TTL};
 /// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Client {
-    /// Its phase.
+    /// The claim's current phase.
     pub phase: Phase,
-    /// The request whose reply it waits for.
+    /// The request that is waiting for its reply.
     pub call: Option<Call>,
-    /// Its requests that may still arrive, though nobody waits for their replies.
+    /// Abandoned requests that may still reach the server.
     pub late: Late,
-    /// An acquire got no reply, and may arrive after the next release (`InFlight::Lost`).
+    /// Whether an acquire got no reply, and may still arrive after a release (`InFlight::Lost`).
     pub has_unknown_acquire: bool,
-    /// For the properties: the server has granted its claim.
+    /// Whether the server has granted the claim. Only the properties read this.
     pub granted: bool,
 }
 
 /// The phase of a claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Before its first request.
+    /// The client has not sent a request yet.
     #[default]
     Idle,
-    /// `acquire::call::Call`
+    /// The client is acquiring the lock (`acquire::call::Call`).
     Acquiring {
-        /// The number of its attempts.
+        /// The number of attempts so far.
         tries: u8,
     },
-    /// `LeaseState::Held`, or lost by its deadline without having noticed.
+    /// The client has a lease, which may have expired unnoticed (`LeaseState::Held`).
     Held {
         /// The end of the lease, by the client's clock.
         deadline: u8,
-        /// The number of its renewals.
+        /// The number of renewals so far.
         renewals: u8,
     },
-    /// It releases the lock in case it has it: `release::start`, `ReleaseRetries::give_up`.
+    /// The client is releasing a lock that it holds or may hold.
     Releasing,
-    /// It sends nothing more.
+    /// The client has finished, and sends no more requests.
     Over,
 }
 
@@ -48,35 +48,34 @@ pub enum Phase {
 pub struct Call {
     /// The kind of request.
     pub request: Request,
-    /// The client's clock before it was sent.
+    /// The client's time just before it sent the request.
     pub sent: u8,
-    /// Its stage.
+    /// How far the request has progressed.
     pub stage: Stage,
 }
 
 /// The stage of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stage {
-    /// On its way to the server.
+    /// The request is on its way to the server.
     Sent,
-    /// Executed, with the reply in flight.
+    /// The server has executed the request, and the reply is in flight.
     Replied(Reply),
 }
 
 /// How many requests of each kind may still arrive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Late {
-    /// Acquires.
+    /// The number of acquires in flight.
     pub acquires: u8,
-    /// Renewals.
+    /// The number of renewals in flight.
     pub renewals: u8,
-    /// Releases.
+    /// The number of releases in flight.
     pub releases: u8,
 }
 
 impl Client {
-    /// Whether its body may continue: the lease is held, and its deadline is ahead
-    /// (`LeaseInner::state`).
+    /// Whether the client holds an unexpired lease, so that its body may run.
     pub fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
@@ -84,8 +83,8 @@ impl Client {
     /// Sends a request and waits for its reply.
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
-            // The runtime instead repeats the release for ten seconds (`LATE_REQUEST_PERIOD`), by
-            // when TCP has given up. The model knows when the last acquire has arrived or is lost.
+            // The model knows whether an acquire is still in flight. The runtime does not, so it
+            // repeats the release for ten seconds (`LATE_REQUEST_PERIOD`).
             self.has_unknown_acquire &= self.late.acquires > 0;
         }
         self.call = Some(Call {
@@ -95,8 +94,7 @@ impl Client {
         });
     }
 
-    /// Stops waiting for a reply (`Backend`: every operation has its own deadline). What is still
-    /// on its way may arrive at any time.
+    /// Abandons the pending request, which may still reach the server at any later time.
     pub(super) fn stop_waiting(&mut self) {
         let Some(call) = self.call.take() else { return };
         self.has_unknown_acquire |= call.request == Request::Acquire;
@@ -105,7 +103,7 @@ impl Client {
         }
     }
 
-    /// A tick has passed.
+    /// Advances the time by one tick.
     pub(super) fn tick(&mut self) {
         if let Some(call) = &mut self.call {
             call.sent = call.sent.saturating_sub(1);
@@ -142,7 +140,7 @@ impl Client {
 }
 
 impl Late {
-    /// The count of one kind.
+    /// Returns the counter for this kind of request.
     pub fn of(&mut self, request: Request) -> &mut u8 {
         match request {
             Request::Acquire => &mut self.acquires,
@@ -151,7 +149,7 @@ impl Late {
         }
     }
 
-    /// Whether anything may still arrive.
+    /// Whether no abandoned request is in flight.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }

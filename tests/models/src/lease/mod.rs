@@ -1,6 +1,6 @@
-//! Leases on one server: acquire, unknown, renew, lose, release, and requests that arrive late.
+//! Leases on one server, with lost replies and delayed requests.
 //!
-//! A client is one claim: one token, used once. A process that locks twice is two of them.
+//! Each client is one claim with its own owner token. A process that locks twice is two clients.
 
 mod actions;
 mod client;
@@ -16,35 +16,34 @@ use stateright::{Model, Property};
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A deadline counts from before the request was sent, not from its reply (`Call::request`,
-    /// `renewal::renew_batch`: `sent`).
+    /// A deadline counts from when the request was sent, not from when the reply arrived.
     DeadlineFromSend,
     /// The deadline allows for clock drift (`lease::state::deadline`).
     Drift,
-    /// A release deletes the claim's own value only (`release.lua`).
+    /// A release deletes the key only if the claim owns it (`release.lua`).
     ReleaseCompares,
-    /// A renewal extends the claim's own value only, and creates nothing (`renew.lua`).
+    /// A renewal extends the key only if the claim owns it, and never creates it (`renew.lua`).
     RenewalCompares,
-    /// A claim that is sent twice is granted again (`acquire.lua`).
+    /// A repeated acquire succeeds if the claim already owns the key (`acquire.lua`).
     Idempotent,
-    /// A timeout is not a grant (`Call::request`: `Err`).
+    /// An acquire that times out does not count as granted.
     UnknownIsNoGrant,
-    /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
+    /// The key and its ttl are set atomically (`SET … PX`).
     ExpiryWithTheKey,
     /// A caller that is cancelled after an unknown outcome releases the lock
     /// (`ReleaseRetries::give_up`).
     ReleaseAfterUnknown,
-    /// The deletion is repeated as long as a lost request may arrive (`LATE_REQUEST_PERIOD`).
+    /// A release is repeated while a delayed acquire may still arrive (`LATE_REQUEST_PERIOD`).
     RepeatRelease,
     /// The fencing counter is a separate key, which survives releases and expiry
     /// (`lib/fences.lua`).
     CounterOutlivesKey,
 }
 
-/// The bounds, and the removed safeguard.
+/// The model's configuration.
 #[derive(Debug, Clone)]
 pub struct Lease {
-    /// How many claims.
+    /// The number of claims.
     pub clients: usize,
     /// The maximum number of attempts for each claim.
     pub tries: u8,
@@ -61,11 +60,11 @@ pub struct State {
     pub server: Server,
     /// The claims.
     pub clients: Vec<Client>,
-    /// Only the properties read this.
+    /// History that only the properties read.
     pub seen: Seen,
 }
 
-/// Facts for the properties. All but `highest` describe only the last step.
+/// History for the properties. Every field except `highest` is reset at each step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Seen {
     /// The highest fencing token of any holder so far.
@@ -135,7 +134,7 @@ impl Model for Lease {
 }
 
 impl State {
-    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0.
+    /// Shifts the fencing tokens so that the lowest is 0, because only their order matters.
     fn shift_fences(&mut self) {
         let mut fences: Vec<&mut u8> = vec![&mut self.server.counter];
         fences.extend(self.seen.highest.as_mut());

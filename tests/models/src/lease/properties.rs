@@ -8,20 +8,20 @@ use crate::{NOW, TTL};
 
 /// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Each holder has a higher fencing token than all before.
+/// Each holder has a higher fencing token than all earlier holders.
 pub const FENCES_INCREASE: &str = "fencing tokens increase";
 /// Every holder was granted the lock by the server.
 pub const UNKNOWN: &str = "every holder was granted the lock";
-/// Only an acquire makes a key.
+/// Only an acquire creates a key.
 pub const NO_CREATION: &str = "a renewal never creates a key";
-/// No key is older than its ttl, from the last request of its own claim.
+/// A key expires at most one ttl after its owner last acquired or renewed it.
 pub const TTL_ENDS: &str = "nothing outlives its ttl";
 /// A claim is refused only while another one has the key.
 pub const NOT_BY_ITSELF: &str = "no claim is refused because of itself";
 /// No key remains when all claims have ended and no request is in flight.
 pub const NO_LEFTOVER: &str = "no key is left over";
 
-/// Every property.
+/// Returns all properties of the model.
 pub(super) fn all() -> Vec<Property<Lease>> {
     vec![
         Property::always(ONE_HOLDER, |_, state: &State| state.holders() <= 1),
@@ -56,7 +56,7 @@ pub(super) fn all() -> Vec<Property<Lease>> {
 }
 
 impl State {
-    /// How many bodies may continue now.
+    /// Returns the number of clients with an unexpired lease.
     fn holders(&self) -> usize {
         self.clients.iter().filter(|client| client.is_active()).count()
     }

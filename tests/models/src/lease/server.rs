@@ -1,9 +1,9 @@
-//! The server: one lock, one fencing counter, and what the four scripts do to them.
+//! The server: one lock, one fencing counter, and the effects of the scripts on them.
 
 use super::{Lease, Safeguard};
 use crate::{NOW, SKEW, TTL};
 
-/// What the server keeps.
+/// The server's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Server {
     /// The lock's key.
@@ -15,41 +15,41 @@ pub struct Server {
 /// The lock's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// The claim whose value it has.
+    /// The claim that owns the key.
     pub owner: usize,
-    /// When a request of its owner has set its ttl.
+    /// The time at which the owner last set the ttl.
     pub armed: u8,
-    /// It has a ttl.
+    /// Whether the key has a ttl.
     pub expires: bool,
-    /// For the properties: a renewal has made it.
+    /// Whether a renewal created the key. Only the properties read this.
     pub by_renewal: bool,
 }
 
 /// A client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
-    /// `acquire.lua`
+    /// Runs `acquire.lua`.
     Acquire,
-    /// `renew.lua`
+    /// Runs `renew.lua`.
     Renew,
-    /// `release.lua`
+    /// Runs `release.lua`.
     Release,
 }
 
 /// The server's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reply {
-    /// Of an acquire: the claim holds the lock, with this fencing token.
+    /// The acquire succeeded, with this fencing token.
     Granted(u8),
-    /// Of an acquire: another claim does.
+    /// The acquire failed, because the lock is held.
     Busy,
-    /// Of a renewal.
+    /// The renewal extended the ttl.
     Extended,
-    /// Of a renewal or a release: there is no key.
+    /// The renewal or release found no key.
     Missing,
-    /// Of a renewal or a release: the key is another claim's.
+    /// The renewal or release found another claim's key.
     Taken,
-    /// Of a release.
+    /// The release deleted the key.
     Released,
 }
 
@@ -72,7 +72,7 @@ impl Server {
                     (key.armed, key.expires) = (NOW, true);
                     Reply::Extended
                 }
-                // `SET key value PX ttl`, as some libraries renew.
+                // Without the safeguard, a renewal is a plain `SET key value PX ttl`.
                 found if !rules.has(Safeguard::RenewalCompares) => {
                     let by_renewal = found.is_none();
                     *found = Some(Key {
@@ -95,7 +95,7 @@ impl Server {
         }
     }
 
-    /// Whether the key may be gone by the server's own clock, which may be fast.
+    /// Whether a server with a fast clock could expire the key now.
     pub(super) fn may_expire(&self) -> bool {
         self.key.is_some_and(|key| key.expires && NOW + SKEW >= key.armed + TTL)
     }
@@ -110,7 +110,7 @@ impl Server {
         }
     }
 
-    /// The key is gone.
+    /// Deletes the key.
     pub(super) fn forget(&mut self, rules: &Lease) {
         self.key = None;
         if !rules.has(Safeguard::CounterOutlivesKey) {

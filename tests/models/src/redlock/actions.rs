@@ -4,50 +4,47 @@ use super::claim::{Claim, Phase};
 use super::{QUORUM, Redlock, Safeguard, Seen, State, Vote};
 use crate::{NOW, SKEW};
 
-/// One step. A claim's number comes before a server's.
+/// One step of the model. Where a variant has both indices, the claim's comes before the server's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Time passes, on all clocks.
     Tick,
-    /// The server's clock is fast: the key is gone a little early.
+    /// The key expires early on a server, because its clock is fast.
     ExpireEarly(usize),
-    /// The server was killed and comes back without data.
+    /// A server restarts without its data.
     Restart(usize),
-    /// The delayed restart ends, and the server may vote again. With a second number, it has read
-    /// only that other server's counter.
+    /// A restarted server may vote again. It copies the fencing counter from the server in the
+    /// second field, or from all others if that is `None`.
     Admit(usize, Option<usize>),
-    /// The backend's `acquire` sends a request to all servers. The second number is the proposed
-    /// fencing token, which comes from a clock and may be anything.
+    /// A claim sends an acquire to all servers. The second field is the proposed fencing token,
+    /// which is arbitrary because it comes from a clock.
     Acquire(usize, u8),
-    /// An acquire arrives and gets its reply, possibly after the decision, the release or a
-    /// restart.
+    /// A server executes an acquire, which may be delayed past the claim's release or a restart.
     Arrive(usize, usize),
-    /// A majority has granted. The vote of the server with the second number is lost. If a majority
-    /// has accepted the proposal, it becomes the fencing token.
+    /// A majority has granted the lock. The second field names a server whose vote was lost.
     Majority(usize, Option<usize>),
-    /// The same, but so late that a second round must confirm the majority.
+    /// Like `Majority`, but so late that a second round must confirm the votes.
     LateMajority(usize),
-    /// `raise_fence_counter.lua` on one server.
+    /// A server raises its fencing counter to the claim's token (`raise_fence_counter.lua`).
     Raise(usize, usize),
-    /// A majority has replied. If the deadline is ahead, the fencing token is the hold's:
-    /// `Call::start_lease`.
+    /// A majority has stored the fencing token in time, so the lease starts (`Call::start_lease`).
     Raised(usize),
-    /// Too few votes or confirmations in time: the backend's `acquire` releases everywhere.
+    /// The claim got no majority in time, and sends a release to all servers.
     GiveUp(usize),
-    /// `renewal::renew_batch`, the backend's `renew`: a round begins.
+    /// The holder starts a renewal round (`renewal::renew_batch`).
     Renew(usize),
-    /// The round's request arrives at a server. One that arrives after the round is left out: it
-    /// extends its own claim's key, or does nothing.
+    /// A server executes the renewal. Renewals that arrive after their round are not modelled,
+    /// because they can only extend the claim's own key.
     Extend(usize, usize),
-    /// A majority has extended: `LeaseInner::apply_reply`.
+    /// A majority has confirmed the renewal, so the deadline moves forward.
     Renewed(usize),
-    /// No majority in time: the old deadline stays (`LeaseInner::apply_reply`, failure).
+    /// The renewal round ends without a majority, so the deadline is unchanged.
     RoundOver(usize),
-    /// The hold gives the key again to a server that does not have it, by `acquire_vote.lua`.
+    /// The holder restores its key on a server that lacks it (`acquire_vote.lua`).
     Repopulate(usize, usize),
-    /// `LeaseHandle::release`: sends a release to all servers.
+    /// The holder sends a release to all servers (`LeaseHandle::release`).
     Release(usize),
-    /// A release arrives.
+    /// A server executes a release.
     ArriveRelease(usize, usize),
 }
 
@@ -89,7 +86,7 @@ impl Redlock {
                     actions.push(Action::ArriveRelease(number, index));
                 }
                 match claim.phase {
-                    // Not after the majority: it would only make the next fencing tokens larger.
+                    // Stop at a majority. Raising more servers would only make later tokens larger.
                     Phase::Raising { .. } if !link.raised && raised < QUORUM => {
                         actions.push(Action::Raise(number, index))
                     }
@@ -174,8 +171,8 @@ impl Redlock {
                 state.servers[index].restart();
             }
             Action::Admit(index, source) => {
-                // `GuardedServer::verify`. One of the others is of the majority that has the
-                // highest fencing token.
+                // At least one other server knows the highest fencing token, because a majority
+                // stored it (`GuardedServer::verify`).
                 let is_source = |other: &usize| *other == index || source.is_none_or(|source| source == *other);
                 let source = (0..state.servers.len()).filter(is_source);
                 let highest = source.map(|other| state.servers[other].counter).max();
@@ -299,7 +296,7 @@ impl Redlock {
         let Claim { phase, proposal } = state.claims[number];
         let server = &mut state.servers[index];
         server.links[number].acquire = false;
-        // One that has not been admitted since it restarted does not vote.
+        // A restarted server does not vote until it is admitted again.
         let granted = match server.restarted {
             None => server.acquire(number, proposal, self),
             Some(_) => None,

@@ -1,4 +1,4 @@
-//! A claim: one token, one attempt, and the hold that may come of it.
+//! A claim, which is one attempt to acquire and hold the lock.
 
 use super::{Redlock, Safeguard};
 use crate::{DRIFT, NOW};
@@ -6,7 +6,7 @@ use crate::{DRIFT, NOW};
 /// The state of one claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
-    /// Its phase.
+    /// The claim's current phase.
     pub phase: Phase,
     /// The proposed fencing token, while a vote is in flight or undecided.
     pub proposal: u8,
@@ -15,7 +15,7 @@ pub struct Claim {
 /// The phase of a claim.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Before its first request.
+    /// The claim has not sent a request yet.
     #[default]
     Idle,
     /// The acquire was sent to all servers.
@@ -26,27 +26,26 @@ pub enum Phase {
     /// A majority has granted, but too few have accepted the proposal. A higher fencing token is
     /// being written back.
     Raising {
-        /// The clock before the first request.
+        /// The time just before the acquire was sent.
         sent: u8,
         /// The fencing token, which is above all votes.
         fence: u8,
     },
-    /// `LeaseState::Held`, or lost by its deadline without having noticed.
+    /// The claim has a lease, which may have expired unnoticed (`LeaseState::Held`).
     Held {
         /// The end of the lease, by the client's clock.
         deadline: u8,
-        /// A round of renewal is under way, and this was the clock before it.
+        /// The start time of the renewal round in progress, if any.
         round: Option<u8>,
-        /// The number of its renewals.
+        /// The number of renewals so far.
         renewals: u8,
     },
-    /// It has ended or was cancelled. Its releases, and a late acquire, may still be under way.
+    /// The claim has ended or was cancelled. Its requests may still be in flight.
     Over,
 }
 
 impl Claim {
-    /// Whether its body may continue: the lease is held, and its deadline is ahead
-    /// (`LeaseInner::state`).
+    /// Whether the claim holds an unexpired lease, so that its body may run.
     pub fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
@@ -62,7 +61,7 @@ impl Claim {
         from + rules.ttl - drift
     }
 
-    /// A tick has passed.
+    /// Advances the time by one tick.
     pub(super) fn tick(&mut self) {
         let times: [Option<&mut u8>; 2] = match &mut self.phase {
             Phase::Acquiring { sent } | Phase::Raising { sent, .. } => [Some(sent), None],
@@ -74,7 +73,7 @@ impl Claim {
         }
     }
 
-    /// An expired lease stays lost, even if its renewal succeeds.
+    /// Normalizes times that have expired, and discards the renewal round of an expired lease.
     pub(super) fn settle(&mut self, rules: &Redlock) {
         match &mut self.phase {
             Phase::Held { deadline, round, .. } if NOW >= *deadline => (*deadline, *round) = (0, None),

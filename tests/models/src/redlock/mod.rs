@@ -26,9 +26,9 @@ pub const MAX_CLAIMS: usize = 3;
 /// A safeguard that a test can remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A server raises its counter to the proposal in the same step in which it grants.
+    /// A server grants the lock and raises its counter to the proposed token atomically.
     VoteCounts,
-    /// A server whose counter has come as far as the proposal does not count for it.
+    /// A server accepts a proposed token only if it is above the server's counter.
     VoteCompares,
     /// If too few servers accept the proposal, a higher fencing token is written to a majority
     /// before the hold starts (`raise_fence_counter.lua`).
@@ -36,38 +36,37 @@ pub enum Safeguard {
     /// The write-back counts only on servers where the claim still holds the lock. Another server
     /// may already have voted for the next holder, which would never see the token.
     RaiseCompares,
-    /// A deadline counts from before the first request of the attempt (`Call::request`: `sent`).
+    /// A deadline counts from when the acquire was sent, not from when the votes arrived.
     DeadlineFromSend,
     /// The deadline allows for clock drift (`lease::state::deadline`).
     Drift,
-    /// A server that has lost its data does not vote before every lease that it knew is over.
+    /// A server that has lost its data does not vote until all its earlier leases have expired.
     DelayedRestart,
-    /// Its fencing counter is raised to the others' before it votes again.
+    /// A restarted server catches up with the other servers' fencing counters before it votes.
     AdmissionRaises,
-    /// To do so, it reads a majority without itself, which here is both others. A single one may
-    /// not know the highest fencing token.
+    /// A restarted server reads the counters of both other servers, because one alone may have
+    /// missed the highest fencing token.
     AdmissionReadsMajority,
-    /// A release deletes the claim's own value only (`release.lua`): it goes to all servers, also
-    /// to those that have refused.
+    /// A release deletes the key only if the claim owns it. Servers that refused the claim get the
+    /// release too.
     ReleaseCompares,
-    /// A renewal moves the deadline only when a majority has extended.
+    /// A renewal moves the deadline only if a majority has extended the key.
     RenewalMajority,
 }
 
-/// The bounds, and the removed safeguard.
+/// The model's configuration.
 #[derive(Debug, Clone)]
 pub struct Redlock {
     /// The number of claims. A third one starts only after another has ended.
     pub claims: usize,
-    /// How long a key lives after it was armed: at most [`NOW`].
+    /// The ttl of a key, in ticks. It must not exceed [`NOW`].
     pub ttl: u8,
-    /// Whether time passes. Without it, the model can afford more claims.
+    /// Whether time passes. Turning it off leaves few enough states to check more claims.
     pub has_time: bool,
     /// Whether the servers' clocks may be fast. That matters for exclusion, but not for fencing
     /// tokens.
     pub has_skew: bool,
-    /// Whether fencing tokens are modelled. Exclusion does not depend on them, because the
-    /// write-back only takes time.
+    /// Whether fencing tokens are modelled. Mutual exclusion does not depend on them.
     pub has_fences: bool,
     /// Whether the third vote may be lost after the server has granted.
     pub has_lost_votes: bool,
@@ -75,7 +74,7 @@ pub struct Redlock {
     pub renewals: u8,
     /// How often a server may restart without its data.
     pub restarts: u8,
-    /// A hold gives the key again to servers that do not have it.
+    /// Whether a holder restores its key on servers that lack it.
     pub repopulates: bool,
     /// The servers' initial counters, which earlier holds may have left different.
     pub counters: [u8; 3],
@@ -91,13 +90,13 @@ pub struct State {
     pub servers: [Server; 3],
     /// The claims; those beyond the model's number stay idle.
     pub claims: [Claim; MAX_CLAIMS],
-    /// Restarts that are left.
+    /// The number of server restarts that may still happen.
     pub restarts: u8,
-    /// Only the properties read this.
+    /// History that only the properties read.
     pub seen: Seen,
 }
 
-/// Facts for the properties. All but `highest` describe only the last step.
+/// History for the properties. Every field except `highest` is reset at each step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seen {
     /// The highest fencing token of any holder so far.
@@ -108,7 +107,7 @@ pub struct Seen {
     pub fence_not_above: bool,
     /// A confirmed renewal has moved a deadline.
     pub renewed: bool,
-    /// A server that had restarted gave a vote that counted.
+    /// A restarted server has voted again.
     pub voted_again: bool,
 }
 
@@ -166,7 +165,7 @@ impl State {
                 let own = server.is_held_by(number);
                 let link = &mut server.links[number];
                 link.settle(claim.phase);
-                // A release that finds another value does nothing, now and later.
+                // Drop a pending release that cannot change anything, because the claim lacks the key.
                 link.release &= own || !rules.has(Safeguard::ReleaseCompares);
             }
         }
@@ -191,13 +190,13 @@ impl State {
         for fence in &mut fences {
             **fence -= lowest;
         }
-        // A proposal below all tokens becomes equal to the lowest, which rejects it just the same.
+        // Clamping a lower proposal to 0 is safe, because every server still rejects it.
         for claim in &mut self.claims {
             claim.proposal = claim.proposal.saturating_sub(lowest);
         }
     }
 
-    /// All but the proposals.
+    /// Returns every fencing token and counter in the state, except the proposals.
     fn fences(&mut self) -> Vec<&mut u8> {
         let mut fences: Vec<&mut u8> = self.seen.highest.iter_mut().collect();
         for server in &mut self.servers {
@@ -216,7 +215,7 @@ impl State {
         fences
     }
 
-    /// The highest number that anybody knows of.
+    /// Returns the highest fencing token, counter or proposal in the state.
     pub(crate) fn highest_fence(&self) -> u8 {
         let mut state = *self;
         let proposals = self.claims.iter().map(|claim| claim.proposal);
@@ -240,7 +239,7 @@ impl State {
         other
     }
 
-    /// For how many servers `is_so` holds.
+    /// Counts the servers that satisfy `is_so`.
     pub(crate) fn count(&self, is_so: impl Fn(&Server) -> bool) -> usize {
         self.servers.iter().filter(|server| is_so(server)).count()
     }

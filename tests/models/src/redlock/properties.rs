@@ -7,14 +7,14 @@ use crate::NOW;
 
 /// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Each holder has a higher fencing token than all before.
+/// Each holder has a higher fencing token than all earlier holders.
 pub const FENCES_INCREASE: &str = "fencing tokens increase";
 /// No key is older than its ttl.
 pub const TTL_ENDS: &str = "nothing outlives its ttl";
 /// No key remains when all claims have ended and no request is in flight.
 pub const NO_LEFTOVER: &str = "no key is left over";
 
-/// Every property that the bounds allow.
+/// Returns the properties that apply to this configuration.
 pub(super) fn all(model: &Redlock) -> Vec<Property<Redlock>> {
     let mut all = vec![
         Property::always(ONE_HOLDER, |_, state: &State| {

@@ -3,25 +3,25 @@
 use super::{MAX_CLAIMS, Phase, Redlock, Safeguard};
 use crate::{NOW, SKEW};
 
-/// What a server keeps.
+/// A server's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Server {
     /// The lock's key.
     pub key: Option<Key>,
     /// The fencing counter.
     pub counter: u8,
-    /// It has lost its data, at this time, and was not admitted to vote since.
+    /// The time of the server's restart, until it is allowed to vote again.
     pub restarted: Option<u8>,
-    /// It has ever lost its data.
+    /// Whether the server has ever lost its data.
     pub is_new: bool,
-    /// One for each claim.
+    /// The messages exchanged with each claim.
     pub links: [Link; MAX_CLAIMS],
 }
 
 /// The lock's key on one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The claim whose value it has.
+    /// The claim that owns the key.
     pub owner: usize,
     /// When its ttl was set.
     pub armed: u8,
@@ -30,25 +30,24 @@ pub struct Key {
 /// The messages between one claim and one server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Link {
-    /// An acquire that has not arrived yet; perhaps nobody waits for its reply any more.
+    /// Whether an acquire is in flight, even if the claim has given up on it.
     pub acquire: bool,
     /// The vote that the claim has received.
     pub vote: Option<Vote>,
-    /// The claim knows that it held the lock there when the server's counter was at its fencing
-    /// token or above.
+    /// Whether the server confirmed the claim's fencing token while the claim held the key.
     pub raised: bool,
-    /// The server has extended, in the present round of renewal.
+    /// Whether the server has extended the key in the current renewal round.
     pub extended: bool,
-    /// A release that has not arrived yet.
+    /// Whether a release is in flight.
     pub release: bool,
 }
 
 /// What a server reports together with a grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Vote {
-    /// Its counter was below the proposal, and is there now.
+    /// The server accepted the proposed token, and raised its counter to it.
     Counted,
-    /// Its counter was already at the proposal or above.
+    /// The server rejected the proposed token, because its counter is already at this value.
     Ahead(u8),
 }
 
@@ -63,7 +62,7 @@ impl Server {
         }
     }
 
-    /// Whether the key has this claim's value.
+    /// Whether this claim owns the key.
     pub fn is_held_by(&self, claim: usize) -> bool {
         self.key.is_some_and(|key| key.owner == claim)
     }
@@ -86,7 +85,7 @@ impl Server {
         Some(Vote::Counted)
     }
 
-    /// `raise_fence_counter.lua`: whether it counts.
+    /// Models `raise_fence_counter.lua`. Returns whether the server confirms the token.
     pub(super) fn raise(&mut self, claim: usize, fence: u8, rules: &Redlock) -> bool {
         let counts = self.is_held_by(claim) || !rules.has(Safeguard::RaiseCompares);
         if counts {
@@ -95,7 +94,7 @@ impl Server {
         counts
     }
 
-    /// `renew.lua`
+    /// Models `renew.lua`. Returns whether the key was extended.
     pub(super) fn extend(&mut self, claim: usize) -> bool {
         match &mut self.key {
             Some(key) if key.owner == claim => {
@@ -106,7 +105,7 @@ impl Server {
         }
     }
 
-    /// Whether the key may be gone by the server's own clock, which may be fast.
+    /// Whether a server with a fast clock could expire the key now.
     pub(super) fn may_expire(&self, ttl: u8) -> bool {
         self.key.is_some_and(|key| NOW + SKEW >= key.armed + ttl)
     }
@@ -122,7 +121,7 @@ impl Server {
         }
     }
 
-    /// Comes back without any data.
+    /// Restarts the server without its data.
     pub(super) fn restart(&mut self) {
         (self.key, self.counter) = (None, 0);
         (self.restarted, self.is_new) = (Some(NOW), true);

@@ -47,7 +47,7 @@ const FENCED: Redlock = Redlock {
     ..PAIR
 };
 
-/// The same, and a server loses its counter.
+/// Like `FENCED`, but a server may restart and lose its counter.
 const FENCED_RESTARTING: Redlock = Redlock {
     has_skew: false,
     has_lost_votes: false,
@@ -56,7 +56,7 @@ const FENCED_RESTARTING: Redlock = Redlock {
     ..FENCED
 };
 
-/// Three claims and their fencing tokens, one after the other or side by side, without time.
+/// Three claims with fencing tokens. No time passes.
 const FENCED_TRIO: Redlock = Redlock {
     has_fences: true,
     ..TRIO

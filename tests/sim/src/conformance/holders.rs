@@ -18,8 +18,7 @@ fn exclusive(token: &str) -> String {
     format!("{token} m\tf\t5")
 }
 
-/// A claim that shares the lock. The time of its request depends on its token, so that one of
-/// several holders is the oldest.
+/// A shared claim. Its timestamp is derived from its token, so that holders differ in age.
 fn shared(token: &str) -> String {
     shared_since(token, time_of(token))
 }
@@ -67,8 +66,7 @@ fn request(keys: &[&str], claim: &str, ttl: &str, valid_for: &str, number: &str)
     request_after(keys, claim, [ttl, valid_for, number, "0"])
 }
 
-/// `numbers`: the ttl, how long a queue position is valid, the number of the request, and for how
-/// many ms the claim has waited.
+/// `numbers` holds the ttl, the position's lifetime, the request number, and the ms waited so far.
 fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     let [ttl, valid_for, number, waited] = numbers;
     let waited = format!("{waited}000");
@@ -79,7 +77,7 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     eval("acquire", keys, &arguments)
 }
 
-/// An exclusive request. A later grant has a ttl of 4 s.
+/// An exclusive request. If it has to wait, a release grants it the lock for 4 s.
 fn acquire_exclusive(token: &str) -> Step {
     let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
     eval(
@@ -93,7 +91,7 @@ fn release(claim: &str) -> Step {
     release_after(claim, "0")
 }
 
-/// The claim stays among the holders for `remaining` ms.
+/// A release that keeps the claim among the holders for another `remaining` ms.
 fn release_after(claim: &str, remaining: &str) -> Step {
     eval("release", &KEYS, &[claim, remaining, "free"])
 }
@@ -111,7 +109,7 @@ fn inspect() -> Step {
     eval("inspect", &["lock:a", "waiters", "holders"], &["100"])
 }
 
-/// The holders, in any order, because requests of one millisecond have none.
+/// Reads the holders. Their order is ignored, because it depends on timing.
 fn holders() -> Step {
     send("ZRANGE holders 0 -1").compared(Compare::AnyOrder)
 }
@@ -163,7 +161,7 @@ pub(super) fn cases() -> Vec<Case> {
                 Messages,
                 send("PTTL lock:a"),
                 holders(),
-                // A permit is free when `b` ends.
+                // The refusal reports that a permit is free when `b` expires.
                 try_acquire(&permits("c", 2)),
                 release_after(&permits("a", 2), "5000"),
                 Messages,

@@ -61,7 +61,7 @@ pub(super) fn acquire() -> Vec<Case> {
 pub(super) fn votes() -> Vec<Case> {
     let vote =
         |claim: &str, ttl: &str, fence: &str| eval("acquire_vote", &[LOCK, COUNTER, LONGEST], &[claim, ttl, fence]);
-    // The reply contains the server's time.
+    // Compare only the shape, because the reply contains the server's time.
     let acquire = |claim: &str, ttl: &str| vote(claim, ttl, "1").compared(Compare::Shape);
     let propose = |fence: &str| vote("me", "5000", fence).compared(Compare::Shape);
     vec![

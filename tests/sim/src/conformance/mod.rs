@@ -29,7 +29,7 @@ pub trait Target {
     fn wait(&mut self, time: Duration);
 }
 
-/// Steps that begin on an empty server.
+/// A test case, whose steps start on an empty server.
 pub struct Case {
     /// The behaviour that it checks.
     pub name: &'static str,
@@ -43,7 +43,7 @@ enum Step {
     Sequence(Vec<Step>),
     /// Reads a message of a subscription from a connection.
     Message(usize),
-    /// Reads all messages that connection 1 has got so far. It must have subscribed to `free`.
+    /// Reads all messages that connection 1 has received. It must be subscribed to `free`.
     Messages,
     /// Waits until the key does not exist.
     UntilGone(&'static str),
@@ -52,18 +52,17 @@ enum Step {
 /// How a reply is compared.
 #[derive(Clone, Copy)]
 enum Compare {
-    /// Fencing tokens and the ids of streams, which depend on the time, must have the same order.
-    /// All else must be equal.
+    /// Replies must be equal, except that fencing tokens and stream ids need only the same order.
     Ordered,
     /// Fencing tokens and ids must be equal, too.
     Exact,
-    /// Numbers up to this one, and not far below it, count as equal.
+    /// An integer may be somewhat below this value, as a remaining ttl is.
     About(i64),
-    /// Texts may differ.
+    /// Only the structure must match, and strings may differ.
     Shape,
-    /// Words of a text that are times may differ.
+    /// Timestamps inside strings may differ.
     WithoutTimes,
-    /// The parts of an array may have another order.
+    /// Array elements may be in any order.
     AnyOrder,
     /// These fields of a reply to INFO or HELLO must be equal.
     Fields(&'static [&'static str]),
@@ -111,7 +110,7 @@ impl Case {
         }
     }
 
-    /// Runs it on an empty server. Returns a line for each reply.
+    /// Runs the case on an empty server. Returns a line for each reply.
     pub fn run(&self, target: &mut dyn Target) -> Vec<String> {
         let mut transcript = transcript::Transcript::default();
         let steps = self.steps.iter().flat_map(|step| match step {
@@ -162,7 +161,7 @@ impl Case {
     }
 }
 
-/// Commands over the first connection, with `; ` between them.
+/// Sends commands, separated by `; `, over the first connection.
 fn send(commands: &str) -> Step {
     match commands.contains("; ") {
         true => Step::Sequence(commands.split("; ").map(send).collect()),
@@ -176,7 +175,7 @@ fn words(words: &[&str]) -> Step {
     Step::Send(0, words, 1, Compare::Ordered)
 }
 
-/// Adds an entry with this id to a stream, as an acquire by plain commands does with `*`.
+/// Adds a stream entry with this id, using the same `XADD` options as the library.
 fn xadd(stream: &str, id: &str) -> Step {
     words(&["XADD", stream, "MAXLEN", "~", "1", id, "f", ""])
 }
@@ -224,7 +223,7 @@ impl Step {
     }
 }
 
-/// The source of a script of the library, by the name of its `static` in small letters.
+/// Returns the source of a library script. `name` is the lowercase name of its `static`.
 #[allow(clippy::expect_used, reason = "a case cannot run without its script")]
 pub fn library_script(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../lock-runtime/src/backend/redis/lua");
@@ -244,7 +243,7 @@ pub fn library_script(name: &str) -> String {
 
 /// A call of a script of the library.
 fn eval(name: &str, keys: &[&str], args: &[&str]) -> Step {
-    // A transcript shows only the first line.
+    // Put the script's name on the first line, which is all that a transcript shows.
     call("EVAL", &format!("--{name}\n{}", library_script(name)), keys, args)
 }
 

@@ -1,4 +1,4 @@
-//! The simulated server in the comparison.
+//! Runs conformance cases against the simulated server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Simulated {
 
 impl Target for Simulated {
     fn send(&mut self, connection: usize, bytes: &[u8]) {
-        // About the time that a real server needs.
+        // Advance the clock by about the time that a real server needs for a command.
         self.now += Duration::from_micros(50);
         let Connection { id, unread, .. } = self.connections.entry(connection).or_insert_with(|| {
             let (outbox, replies) = unbounded_channel();
@@ -57,7 +57,7 @@ impl Target for Simulated {
     fn receive(&mut self, connection: usize) -> Vec<u8> {
         let connection = self.connections.get_mut(&connection);
         let bytes = connection.and_then(|connection| connection.replies.try_recv().ok());
-        // Nothing can come later, so a missing reply is an error that no real server has.
+        // The simulated server replies synchronously, so report a missing reply instead of waiting.
         bytes.unwrap_or_else(|| b"-the simulated server does not reply\r\n".to_vec())
     }
 

@@ -1,4 +1,4 @@
-//! The replies of a server as lines, without the parts that differ from one run to the next.
+//! Formats a server's replies as lines, and masks the parts that vary between runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,11 @@ pub(super) enum Read {
     Array(Vec<Read>),
 }
 
-/// Smaller than a time in milliseconds since 1970.
+/// Numbers from here up to `MIN_FENCE` are taken for Unix timestamps in milliseconds.
 const MIN_TIME: i64 = 1_000_000_000_000;
-/// Larger than a time in milliseconds since 1970, and smaller than a fencing token.
+/// Numbers above this are taken for fencing tokens.
 const MIN_FENCE: i64 = 100_000_000_000_000;
-/// How much later than expected a server may read a time to live, in milliseconds.
+/// How far a remaining ttl may be below the expected value, in milliseconds.
 const MAX_DELAY: i64 = 120_000;
 
 #[derive(Default)]
@@ -54,8 +54,7 @@ impl Transcript {
         self.lines.push(format!("{} -> {reply}", words.join(" ")));
     }
 
-    /// The lines. Each fencing token is replaced by its position in the order of all fencing
-    /// tokens.
+    /// Returns the lines, with each fencing token replaced by its rank.
     pub(super) fn lines(self) -> Vec<String> {
         let fences = self.fences;
         let replace = |mut line: String| {
@@ -70,7 +69,7 @@ impl Transcript {
     fn show(&mut self, reply: &Read, compared: Compare) -> String {
         match (reply, compared) {
             (Read::Line(line), _) => without_version(line),
-            // A negative one means that there is no key, or no time to live.
+            // A negative ttl means that the key is missing or never expires, so it must match exactly.
             (Read::Int(number), Compare::About(most)) if ((most - MAX_DELAY).max(0)..=most).contains(number) => {
                 format!("about {most}")
             }
@@ -94,7 +93,7 @@ impl Transcript {
             }
             (Read::Text(text), _) => {
                 let text = String::from_utf8_lossy(text);
-                // A fencing token is exclusive, or the first word of a message.
+                // A fencing token is either the whole string or its first word.
                 let (first, rest) = text.split_at(text.find(' ').unwrap_or(text.len()));
                 match fence(first) {
                     Some(fence) if !matches!(compared, Compare::Exact) => {
@@ -129,7 +128,7 @@ impl Transcript {
     }
 }
 
-/// A fencing token, or the id of a stream as a fencing token.
+/// Parses a fencing token, given as a number or as a stream id.
 fn fence(word: &str) -> Option<i64> {
     let fence = match word.split_once('-') {
         Some((ms, number)) => ms.parse::<i64>().ok()?.checked_mul(1_000)? + number.parse::<i64>().ok()?,
@@ -145,11 +144,11 @@ fn without_version(line: &str) -> String {
     if let Some((error, _)) = line.split_once(" script: ") {
         return format!("{error} in a script");
     }
-    // Before, it preceded the error.
+    // Before version 7, the position in the script comes before the error.
     let parts = line.split("@user_script:");
     let parts = parts.map(|part| part.trim_start_matches(|letter: char| letter == ' ' || letter.is_ascii_digit()));
     let line = parts.collect::<Vec<_>>().join("@user_script:");
-    // Valkey 9.1 does not say what to do.
+    // Valkey 9.1 omits "Please use EVAL."
     line.replace("No matching script. Please use EVAL.", "No matching script.")
 }
 
@@ -165,15 +164,14 @@ fn show_fields(fields: &BTreeMap<&str, &str>, names: &[&str]) -> String {
     let show = |name: &&str| match (*name, fields.get(name)) {
         (name, None) => format!("{name} is missing"),
         ("run_id", Some(id)) => format!("run_id of {}", id.len()),
-        // A real server was started before the case began.
+        // The uptime of a real server varies, so check only that it is a number.
         ("uptime_in_seconds", Some(seconds)) => format!("uptime is a number: {}", seconds.parse::<u32>().is_ok()),
         (name, Some(value)) => format!("{name} {value}"),
     };
     names.iter().map(show).collect::<Vec<_>>().join(", ")
 }
 
-/// Parses the reply at `position`, and moves `position` to its end. `None`: the reply is
-/// incomplete.
+/// Parses the reply at `position` and advances past it. Returns `None` if it is incomplete.
 fn parse(buffer: &[u8], position: &mut usize) -> Option<Read> {
     let rest = buffer.get(*position..)?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;

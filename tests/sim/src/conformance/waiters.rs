@@ -3,8 +3,7 @@
 use super::Step::{Message, Messages, UntilGone};
 use super::{Case, FENCES, KEYS, Step, eval, on, positions, send, subscribe, words};
 
-/// An acquire with a ttl of 8 s. A later grant has 4 s, the queue position is valid for 9 s, and
-/// the channel is `a:granted:1`.
+/// An acquire with a ttl of 8 s. If refused, it is queued for 9 s, and a release grants it 4 s.
 fn acquire(claim: &str) -> Step {
     acquire_with(claim, "1", "9000")
 }
@@ -27,7 +26,7 @@ fn release(claim: &str) -> Step {
     eval("release", &KEYS, &[claim, "0", "free"])
 }
 
-/// A value of this library.
+/// A lock value in this library's format.
 const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
 fn hold() -> Step {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The data losses of a run, and whether its clocks drift too much.
+/// Records a run's data losses and excessive clock drift, which can excuse a violation.
 #[derive(Debug)]
 pub struct Allowance {
     servers: usize,
@@ -30,15 +30,14 @@ impl Allowance {
         self.losses.push((at, server));
     }
 
-    /// Whether two holds may overlap if the first was requested at `from`.
+    /// Whether a fault between `from` and `to` excuses two overlapping holds.
     ///
-    /// A single server that loses its data grants its locks again. With Redlock, a minority may
-    /// lose its data without that effect.
+    /// Data loss is an excuse only on a single server. Redlock must tolerate it on a minority.
     pub fn covers(&self, from: Duration, to: Duration) -> bool {
         self.beyond || (self.servers == 1 && self.losses.iter().any(|(at, _)| (from..=to).contains(at)))
     }
 
-    /// The number of servers that may have lost a lease that was requested at `from`.
+    /// Returns the number of servers that have lost their data since `from`.
     pub fn forgot(&self, from: Duration) -> usize {
         let mut servers: Vec<_> = self
             .losses

@@ -8,8 +8,8 @@ use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, 
 
 /// The time for which a shutdown continues to release claims whose requests got no reply.
 const RELEASE_PERIOD: Duration = Duration::from_millis(1_500);
-/// For how many ms a lock without a holder may be kept for a waiter: as long as its position lasts,
-/// which is 1.5 s plus two round trips. A reply counts for up to 4.5 s.
+/// The longest that a free lock may stay reserved for a waiter. A queue position lasts 1.5 s plus
+/// two round trips of at most 4.5 s each.
 const RESERVED_MS: i64 = 1_500 + 2 * 4_500;
 
 impl Observer {
@@ -77,7 +77,7 @@ impl Observer {
                 if !remaining.is_zero() {
                     hold.valid_until = now + remaining;
                 } else if now < hold.valid_until {
-                    // It was lost early. Its watcher reports that immediately.
+                    // The lease was lost before its deadline. The watcher task reports that.
                     hold.valid_until = now;
                 } else {
                     let text = format!(
@@ -112,8 +112,8 @@ impl Observer {
         }
     }
 
-    /// A claim must join fewer holders than it has permits. Later claims may allow more. `claimed`
-    /// has the holds that are valid now.
+    /// Checks that hold `id` joined fewer holders than it has permits. Holders that joined later do
+    /// not count, because they may allow more. `claimed` lists the currently valid holds.
     fn count_holders(&mut self, id: HoldId, key: &str, claimed: &[HoldId], now: Duration) {
         let hold = &self.holds[id];
         let (Mode::Permits(most), Some(value)) = (hold.mode, &hold.value) else {
@@ -136,7 +136,7 @@ impl Observer {
         }
     }
 
-    /// Enough servers have stored the claim as a holder of the lock.
+    /// Checks that a quorum of servers stores the hold's claim.
     fn find_stored(&mut self, id: HoldId, key: &str, servers: &[&Server], now: Duration) {
         let (hold, lock) = (&self.holds[id], lock_of(key));
         let is_stored = |server: &&&Server| {
@@ -187,7 +187,7 @@ impl Observer {
     /// that wait queues expire.
     pub fn check_ttls(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
         if self.allowance.is_beyond() {
-            // If a clock goes back, its keys live longer.
+            // Skip the check, because keys live longer if a server's clock jumps back.
             return;
         }
         let longest = i64::try_from(longest.as_millis()).unwrap_or(i64::MAX);
@@ -251,7 +251,7 @@ impl Observer {
         }
     }
 
-    /// Whether a lock may be left for the claim (see [`check_leftovers`](Self::nothing_left)).
+    /// Whether the claim's lock is one of the exceptions listed at [`Self::check_leftovers`].
     fn may_stay(&mut self, server: usize, lock: &[u8], claim: &[u8], since: Duration, now: Duration) -> bool {
         let granted = self.votes.last(lock, claim);
         if self.quorum > 1 && granted.is_some_and(|granted| granted < since) || self.died_waiting(claim) {
@@ -268,8 +268,8 @@ impl Observer {
         is_late
     }
 
-    /// Whether the claim got the lock by a request that arrived after its manager had released the
-    /// claim at the end of its shutdown. The manager can do no more, and the lock expires.
+    /// Whether a delayed acquire took the lock after the shutdown's last release. The manager
+    /// cannot prevent that, so the lock is left to expire.
     fn came_after_last_release(&self, server: usize, lock: &[u8], claim: &[u8]) -> bool {
         let Some(released) = self.votes.came_after_release(server, lock, claim) else {
             return false;

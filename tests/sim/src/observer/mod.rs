@@ -21,7 +21,7 @@ use votes::Votes;
 use crate::server::{Holder, SessionId};
 use crate::trace::Trace;
 
-/// The number of a hold in a run.
+/// The index of a hold within a run.
 pub type HoldId = usize;
 
 /// The state of a run, as seen from outside.
@@ -39,8 +39,7 @@ pub struct Observer {
     holds: Vec<Hold>,
     /// The locks that the servers have granted.
     votes: Votes,
-    /// For each server and connection: the locks that its last commands took, and that have no
-    /// fencing token yet.
+    /// Locks that were taken with `SET` and still lack a fencing token, by server and connection.
     unfenced: BTreeMap<(usize, SessionId), Vec<Holder>>,
     /// The time at which each claim first got a position in the queue of waiters.
     waited: BTreeMap<Vec<u8>, Duration>,
@@ -67,11 +66,11 @@ struct Resource {
 /// One hold, as the observer knows it.
 struct Hold {
     machine: usize,
-    /// One for each lock that it holds.
+    /// The keys of all locks in this hold.
     keys: Vec<String>,
     mode: Mode,
     fence: u64,
-    /// Dropped when the hold ends.
+    /// The lease, or `None` after the hold has ended.
     lease: Option<Lease>,
     /// The claim that the servers have stored for it.
     value: Option<Vec<u8>>,
@@ -90,7 +89,7 @@ struct Hold {
 }
 
 impl Hold {
-    /// A key that both hold, if there is one.
+    /// Returns a key that both holds have, if any.
     fn common_key<'a>(&'a self, other: &Self) -> Option<&'a String> {
         self.keys.iter().find(|key| other.keys.contains(key))
     }
@@ -128,40 +127,39 @@ impl Observer {
         }
     }
 
-    /// A server has given a lock, or fencing tokens for it, to a claim. `fences` is empty if the
-    /// claim has no fencing token yet.
+    /// Records that a server granted a lock or fencing tokens to a claim. `fences` may be empty.
     pub fn voted(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         self.votes.add(server, lock, claim, fences, at);
     }
 
-    /// A claim has become one of several holders of a lock.
+    /// Records that a claim joined the holders of a shared lock or a semaphore.
     pub fn joined(&mut self, lock: &[u8], claim: &[u8]) {
         self.votes.join(lock, claim);
     }
 
-    /// A server has executed a release for a claim. `found` tells whether the claim held the lock.
+    /// Records that a server executed a release. `found` tells whether the claim held the lock.
     pub fn released(&mut self, server: usize, lock: &[u8], claim: &[u8], found: bool, at: Duration) {
         self.votes.release(server, lock, claim, found, at);
     }
 
-    /// A claim got a position in the queue of waiters.
+    /// Records that a claim joined a wait queue.
     pub fn waits(&mut self, claim: &[u8], at: Duration) {
         self.waited.entry(claim.to_vec()).or_insert(at);
     }
 
-    /// Whether the process of a claim was killed after the claim had got a position in the queue.
+    /// Whether the claim's process was killed after the claim joined a wait queue.
     fn died_waiting(&self, claim: &[u8]) -> bool {
         let of = |machine: usize| claim.ends_with(format!(" m{machine}").as_bytes());
         let since = self.waited.get(claim);
         since.is_some_and(|since| self.kills.iter().any(|(machine, at)| of(*machine) && since <= at))
     }
 
-    /// A machine begins to shut its manager down.
+    /// Records that a machine started to shut down its manager.
     pub fn shuts_down(&mut self, machine: usize, at: Duration) {
         self.shutdowns.insert(machine, at);
     }
 
-    /// A machine got a lease. `requested`: the time at which the acquire began.
+    /// Records and checks a new lease. `requested` is the time at which the acquire began.
     pub fn granted(&mut self, machine: usize, lease: &Lease, mode: Mode, requested: Duration, at: Duration) -> HoldId {
         let keys: Vec<_> = lease.keys().iter().map(Key::to_string).collect();
         let fence = lease.fence().get();
@@ -178,7 +176,7 @@ impl Observer {
         self.tally.several += u64::from(keys.len() > 1);
         let locks: Vec<_> = keys.iter().map(|key| lock_of(key)).collect();
         let value = self.votes.claim(&locks, machine, fence);
-        // The process may have sent the request earlier, for another waiter.
+        // After a hand-off, the server's grant is older than this call, so use the earlier time.
         let granted = value
             .as_ref()
             .and_then(|claim| locks.iter().filter_map(|lock| self.votes.last(lock, claim)).min());
@@ -202,7 +200,7 @@ impl Observer {
         id
     }
 
-    /// The holder releases it. `at` is called only the first time.
+    /// Records that the holder released its lease. Later calls do nothing, and do not call `at`.
     pub fn ended(&mut self, id: HoldId, at: impl FnOnce() -> Duration) {
         if self.holds[id].ended.is_none() {
             let at = at();
@@ -212,7 +210,7 @@ impl Observer {
         }
     }
 
-    /// The holder was notified of its loss.
+    /// Records that the holder was notified of a lost lease.
     pub fn lost(&mut self, id: HoldId, reason: LostReason, at: Duration) {
         let hold = &mut self.holds[id];
         if hold.ended.is_some() || hold.lost.is_some() {
@@ -223,7 +221,7 @@ impl Observer {
         self.tally.lose(reason);
     }
 
-    /// A body was stopped because its lease was lost, perhaps before the notification.
+    /// Records that a body was cancelled by a lost lease, which can precede the call to `lost`.
     pub fn stopped(&mut self, id: HoldId, reason: LostReason, at: Duration) {
         if self.holds[id].lost.is_none() {
             self.trace.add(
@@ -239,7 +237,7 @@ impl Observer {
         self.holds[id].lease.is_none() || self.holds[id].lost.is_some()
     }
 
-    /// A process was killed, so it holds nothing any more.
+    /// Records that a process was killed, which ends all its holds.
     pub fn killed(&mut self, machine: usize, at: Duration) {
         self.kills.push((machine, at));
         for id in 0..self.holds.len() {
@@ -249,8 +247,8 @@ impl Observer {
         }
     }
 
-    /// A body writes to the resource. Returns whether its fencing token was accepted. `checked`
-    /// tells that the body has just found its lease valid.
+    /// Simulates a write to the protected resource, and returns whether its fencing token was
+    /// accepted. `checked` means that the body has just verified its lease.
     pub fn write(&mut self, id: HoldId, checked: bool, at: Duration) -> bool {
         let (fence, mode) = (self.holds[id].fence, self.holds[id].mode);
         for key in self.holds[id].keys.clone() {
@@ -290,7 +288,7 @@ impl Observer {
             .map(|id| (self.holds[*id].requested, self.holds[*id].granted));
         let from = spans.clone().map(|(requested, _)| requested).min().unwrap_or(at);
         if self.allowance.covers(from, at) {
-            // Once for a hold or a pair of them, no matter how long it lasts.
+            // Count an excused violation once, although every step detects it again.
             if self.excused.insert((what.to_owned(), holds.to_vec())) {
                 self.tally.allowed += 1;
                 self.trace.add(at, &format!("allowed: {what}: {text}"));

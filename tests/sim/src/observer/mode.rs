@@ -1,13 +1,13 @@
-//! Who may hold a lock together.
+//! The modes in which a lock can be held.
 
 /// Who else may hold a lock at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// No other holder.
     Exclusive,
-    /// All others with this mode.
+    /// Any number of other shared holders.
     Shared,
-    /// Others with permits, if there are at most this many holders when this one joins them.
+    /// Other permit holders, up to this many including the new holder.
     Permits(u32),
 }
 

@@ -1,7 +1,7 @@
 //! What the observer learns from the commands and scripts that the servers executed.
 //!
-//! It does not know which script ran, or what the position of an argument means. It reads the locks
-//! and claims that a request names, its writes, its reply, and the holders before and after it.
+//! The observer does not recognize individual scripts. It relies only on a request's locks, claims,
+//! writes and reply, and on the holders before and after it.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::server::resp::Reply;
 use crate::server::{Execution, Holder, StreamId, Write};
 
 impl Observer {
-    /// A server has executed a command or a script. `name`: the server's name.
+    /// Records and checks a command or script that the server called `name` has executed.
     pub fn executed(&mut self, server: usize, name: &str, execution: &Execution) {
         self.trace_request(name, execution);
         for defect in &execution.defects {
@@ -25,7 +25,7 @@ impl Observer {
         self.note_grants(server, name, execution);
     }
 
-    /// A request must not end, shorten or extend the hold of a claim whose token it does not have.
+    /// Checks that a request has not ended, shortened or extended another claim's hold.
     fn check_other_holders(&mut self, name: &str, execution: &Execution) {
         for old in &execution.before {
             if !execution.after.contains(old) && !execution.names(&old.claim) {
@@ -47,7 +47,7 @@ impl Observer {
         if !execution.is_release() {
             return;
         }
-        // The claim that follows this word joins the wait queue.
+        // The claim after `successor` is not released. It joins the wait queue.
         let arguments = execution.arguments.iter().take_while(|word| *word != b"successor");
         for lock in execution.locks() {
             for claim in arguments
@@ -60,8 +60,7 @@ impl Observer {
         }
     }
 
-    /// Notes the waiters to which a release can grant the lock: those that want one lock for
-    /// themselves.
+    /// Records exclusive single-key waiters, because a release can grant them the lock directly.
     fn note_waiters(&mut self, execution: &Execution) {
         for claim in execution.claims() {
             if execution.has_stored(claim, is_wait_queue) && !is_shared(claim) && execution.locks().count() == 1 {
@@ -70,11 +69,11 @@ impl Observer {
         }
     }
 
-    /// A grant makes a claim a holder, or stores a holder again and gives it new fencing tokens.
+    /// Records the new holders, and the existing holders that got new fencing tokens.
     fn note_grants(&mut self, server: usize, name: &str, execution: &Execution) {
         let mut unfenced = self.unfenced.remove(&(server, execution.session)).unwrap_or_default();
-        // A pipeline takes its locks first. The next request of the connection that draws a fencing
-        // token for no claim is its end.
+        // A pipeline sends its `SET`s first, and then draws one fencing token for all of them. That
+        // last request names no claim.
         let fences = fences_in(&execution.reply, &execution.writes).filter(|_| execution.claims().next().is_none());
         if fences.is_some() || execution.name == "xadd" {
             for holder in unfenced.drain(..) {
@@ -116,7 +115,7 @@ impl Observer {
         let first = execution.arguments.first().map(Vec::as_slice).unwrap_or_default();
         let reply = self.show(&execution.reply);
         let lock = match String::from_utf8_lossy(first) {
-            // Its end is random, as tokens are.
+            // These names end in a random id, which must not reach the trace.
             channel if channel.starts_with("lock:distributed-lock:granted:") => {
                 format!("lock:distributed-lock:granted:{}", self.trace.token(first))
             }
@@ -129,7 +128,7 @@ impl Observer {
             "{name} {} {lock} {claim} for {}: {reply}",
             execution.name, execution.session
         );
-        // Scripts have no names, so their effect must tell a reader what they were.
+        // The trace has no script names, so show how the request changed the holders.
         if execution.before != execution.after {
             let holders = execution.after.iter().map(|Holder { lock, claim, left, .. }| {
                 format!(
@@ -139,7 +138,7 @@ impl Observer {
                 )
             });
             let mut holders: Vec<_> = holders.collect();
-            // The server has them in the order of their random tokens.
+            // Sort, because the server's order depends on the random owner tokens.
             holders.sort_unstable();
             text = format!("{text}; holders now [{}]", holders.join(", "));
         }
@@ -160,7 +159,7 @@ impl Observer {
                 let parts: Vec<_> = parts.iter().map(|part| self.show(part)).collect();
                 format!("[{}]", parts.join(", "))
             }
-            // A server that does not know a command repeats its arguments, which may be tokens.
+            // Cut off the arguments that an "unknown command" error quotes. They may be random tokens.
             Reply::Error(text) => text.split(", with args").take(1).collect(),
             Reply::Status(text) => text.to_string(),
             Reply::Nil => "nothing".to_owned(),
@@ -185,9 +184,8 @@ impl Execution {
         self.arguments.iter().any(|word| word == FENCE_COUNTER)
     }
 
-    /// A release that comes too late writes nothing, and one that keeps the lock for a while writes
-    /// what a renewal does. So the reply decides: of the requests for a claim, only releases and
-    /// those for Redlock's counter get an integer.
+    /// Recognizes a release by its integer reply, because its writes can be empty or look like a
+    /// renewal's. Requests for Redlock's counter also return an integer, and are excluded.
     fn is_release(&self) -> bool {
         matches!(self.reply, Reply::Int(_)) && !self.names_counter()
     }
@@ -198,9 +196,8 @@ impl Execution {
             .any(|write| matches!(write, Write::Value(key, value) if is_key(key) && mentions(value, claim)))
     }
 
-    /// The fencing tokens that the request has given to a holder that it has stored: in a message
-    /// with the holder's token, or in the reply to the holder. For a vote of Redlock: the value
-    /// that the server has counted.
+    /// Returns the fencing tokens that this request issued to a holder. They are read from a
+    /// published message, from the reply, or with Redlock from the server's counter.
     fn fences_for(&self, Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
         if !self.has_stored(claim, |key| key == lock || lock_of_holders(key).as_ref() == Some(lock)) {
             return None;
@@ -224,16 +221,15 @@ fn holds(holders: &[Holder], lock: &[u8], claim: &[u8]) -> bool {
         .any(|holder| holder.lock == lock && holder.claim == claim)
 }
 
-/// The fencing tokens from the one that a reply names to the last one that the writes have reserved
-/// in the stream.
+/// Returns the reserved block of fencing tokens. The reply names the first token, and the last
+/// stream entry in `writes` is the last token.
 fn fences_in(reply: &Reply, writes: &[Write]) -> Option<Range<u64>> {
     let last = writes.iter().rev().find_map(|write| match write {
         Write::Entry(id) => Some(id),
         _ => None,
     });
     let last = last?.fence()?;
-    // The fencing tokens of a grant are ids of one millisecond, which tells them from other
-    // numbers.
+    // All tokens of a grant share one millisecond, which distinguishes them from other numbers.
     let block = |first: u64| (first / 1_000 == last / 1_000 && first <= last).then_some(first..last + 1);
     match reply {
         Reply::Int(number) => block(u64::try_from(*number).ok()?),

@@ -22,7 +22,7 @@ pub struct Tally {
     pub joined: u64,
     /// Re-entries into a hold.
     pub reentered: u64,
-    /// Writes that a fencing token stopped.
+    /// Writes that were rejected because of a stale fencing token.
     pub refused: u64,
     /// Violations that clock drift or data loss excuse.
     pub allowed: u64,

@@ -8,18 +8,18 @@ use std::time::Duration;
 #[derive(Default)]
 pub(super) struct Votes {
     quorum: usize,
-    /// By lock and claim.
+    /// The grants, indexed by lock and claim.
     grants: BTreeMap<(Vec<u8>, Vec<u8>), Grants>,
     /// Claims that have become holds.
     held: BTreeSet<Vec<u8>>,
-    /// How often a claim has joined the holders of a lock that may have several.
+    /// Counts the joins of shared locks and semaphores, to put them in order.
     joins: u64,
 }
 
 /// The grants of one lock to one claim.
 #[derive(Default)]
 struct Grants {
-    /// The fencing tokens of each server that has granted the lock and has not released it.
+    /// The fencing tokens that each server issued. A release removes the server's entry.
     servers: BTreeMap<usize, Vec<Range<u64>>>,
     /// The time of the last grant.
     at: Duration,
@@ -27,19 +27,17 @@ struct Grants {
     granted: BTreeMap<usize, Duration>,
     /// The time of the last release that each server has executed.
     released: BTreeMap<usize, Duration>,
-    /// The number of the join with which the claim became one of several holders.
+    /// The value of `Votes::joins` when this claim joined the lock's holders.
     joined: u64,
 }
 
 impl Grants {
-    /// Whether a hold with this fencing token can be a later one of the same claim: a process hands
-    /// a lease on to its next waiter, which gets the next fencing token.
+    /// Whether `fence` can come from a hand-off, which uses a later token of the same grant.
     fn is_handed_on(&self, fence: u64) -> bool {
         self.servers.values().flatten().all(|fences| fences.start < fence)
     }
 
-    /// Whether the votes produce exactly this fencing token, which is the highest vote or one above
-    /// it.
+    /// Whether `fence` equals the highest vote, or is one above it.
     fn lead_to(&self, fence: u64) -> bool {
         let largest = self.servers.values().flatten().map(|fences| fences.start).max();
         largest == Some(fence) || largest == Some(fence - 1)
@@ -54,8 +52,7 @@ impl Votes {
         }
     }
 
-    /// A server gave the lock, or fencing tokens for it, to the claim. `fences` is empty if the
-    /// claim has no fencing token yet.
+    /// Records that a server granted a lock or fencing tokens to a claim. `fences` may be empty.
     pub(super) fn add(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
         if !fences.is_empty() {
@@ -65,7 +62,7 @@ impl Votes {
         grants.at = at;
     }
 
-    /// The claim has become one of several holders of the lock.
+    /// Records that the claim joined the lock's holders.
     pub(super) fn join(&mut self, lock: &[u8], claim: &[u8]) {
         self.joins += 1;
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
@@ -81,7 +78,7 @@ impl Votes {
         joined(one) < joined(other)
     }
 
-    /// A server has executed a release for the claim. `found`: the claim had it.
+    /// Records that a server executed a release. `found` tells whether the claim held the lock.
     pub(super) fn release(&mut self, server: usize, lock: &[u8], claim: &[u8], found: bool, at: Duration) {
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
         grants.released.insert(server, at);
@@ -90,9 +87,8 @@ impl Votes {
         }
     }
 
-    /// The time of a server's last release of the lock for the claim, if the server has granted the
-    /// lock only after that. `None` for a claim that became a hold, because its process knows that
-    /// it has the lock.
+    /// Returns the time of the claim's last release, if the server granted the lock after it.
+    /// Returns `None` if the claim became a hold, because its process then knew about the lock.
     pub(super) fn came_after_release(&self, server: usize, lock: &[u8], claim: &[u8]) -> Option<Duration> {
         let grants = self.grants.get(&(lock.to_vec(), claim.to_vec()))?;
         let (released, granted) = (grants.released.get(&server)?, grants.granted.get(&server)?);
@@ -107,10 +103,9 @@ impl Votes {
 
     /// Finds the claim behind a new hold. A quorum must have granted it each of the locks.
     ///
-    /// A released claim never qualifies, unless it is for several locks: such a claim continues
-    /// after it has given one back. A claim that backed an earlier hold qualifies only after a
-    /// hand-off. If several qualify, the one whose votes produce this fencing token wins, and then
-    /// the latest.
+    /// - A released claim qualifies only if it has several keys, because it then retries.
+    /// - A claim of an earlier hold qualifies only after a hand-off.
+    /// - If several qualify, prefer one whose votes produce `fence`, and then the latest.
     pub(super) fn claim(&mut self, locks: &[Vec<u8>], machine: usize, fence: u64) -> Option<Vec<u8>> {
         let owner = format!(" m{machine}").into_bytes();
         let fits = |grants: &Grants| {
@@ -132,8 +127,7 @@ impl Votes {
                 let each: Vec<_> = locks.iter().map_while(of_lock).collect();
                 (each.len() == locks.len() && each.iter().all(|grants| is_hold(claim, grants))).then_some((claim, each))
             })
-            // Of several locks, the last one makes the fencing token if they were granted one after
-            // the other.
+            // If the locks were granted one by one, only the last grant matches the fencing token.
             .max_by_key(|(_, each)| {
                 let leads = each.iter().any(|grants| grants.lead_to(fence));
                 (leads, each.iter().map(|grants| grants.at).max())
@@ -143,8 +137,8 @@ impl Votes {
         found
     }
 
-    /// Whether a grant can produce this fencing token. A single server issues the token itself.
-    /// With Redlock, no vote of the majority is above it.
+    /// Whether a grant is consistent with `fence`. A single server must have issued that token. A
+    /// Redlock vote must not be above it.
     fn fits(&self, granted: &Range<u64>, fence: u64) -> bool {
         if self.quorum == 1 {
             granted.contains(&fence)

@@ -168,7 +168,6 @@ async fn unpolled(context: &Context, Wanted { request, mode }: Wanted, rng: &mut
     }
 }
 
-/// Inspects a lock.
 async fn inspect(context: &Context, manager: &LockManager, rng: &mut Rng) {
     let key = super::name(rng.usize(..context.plan.keys));
     match manager.inspect(key).await {

@@ -10,13 +10,12 @@ use super::Context;
 use crate::observer::{HoldId, Mode};
 use crate::plan::millis;
 
-/// A hold as the observer knows it. Dropping it ends the hold, so it must be dropped before the
-/// lock.
+/// Reports a hold to the observer until it is dropped. Drop it before releasing the lock.
 pub(super) struct Held<'a> {
     context: &'a Context,
     id: HoldId,
     lease: Lease,
-    /// Waits for the loss.
+    /// The task that reports a lost lease to the observer.
     watcher: AbortHandle,
 }
 
@@ -47,8 +46,8 @@ impl<'a> Held<'a> {
         self.id
     }
 
-    /// Writes to the resource at random times. Some bodies check their lease first, and the fencing
-    /// token must stop the others.
+    /// Writes to the resource at random times. Half of the bodies do not check their lease first,
+    /// and rely on the fencing token to reject stale writes.
     pub(super) async fn work(&self, rng: &mut Rng) {
         let longest = u64::try_from(self.context.plan.longest().as_millis()).unwrap_or(1_000);
         let length = match rng.u32(..5) {

@@ -37,7 +37,7 @@ const GRACE: Duration = Duration::from_secs(1);
 const SHUTDOWN: Duration = Duration::from_secs(6);
 
 impl Context {
-    /// Never held across an await.
+    /// Locks the observer. Do not hold the guard across an await.
     pub(crate) fn observer(&self) -> MutexGuard<'_, Observer> {
         self.observer.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -52,7 +52,7 @@ impl Context {
         self.observer().trace.add(now, &format!("m{} {text}", self.machine));
     }
 
-    /// Counts how an acquire failed.
+    /// Counts a failed acquire, and reports an unexpected error as a violation.
     fn failed(&self, error: &LockError) {
         let tally = |observer: &mut Observer| {
             if error.is_conflict() {
@@ -202,7 +202,7 @@ fn request(context: &Context, manager: &LockManager, rng: &mut Rng) -> Wanted {
         Mode::Permits(rng.u32(2..=4))
     };
     let request = if plan.keys > 1 && rng.u32(..5) == 0 {
-        // In both orders.
+        // Start at a random key, so that calls list the keys in different orders.
         manager.lock_all((key..key + plan.keys).map(|key| name(key % plan.keys)))
     } else {
         manager.lock(name(key))

@@ -1,4 +1,4 @@
-//! A server's clock, which may run at another rate and be ahead.
+//! A server's clock, with drift and an offset.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use std::time::Duration;
 /// tokens.
 const EPOCH: i64 = 1_800_000_000_000_000;
 
-/// Makes a server's time from the true time, which no process of the simulation knows.
+/// Converts the simulation's true time to a server's local time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServerClock {
-    /// How much faster it runs, in millionths.
+    /// How much faster the clock runs, in parts per million.
     pub faster: i64,
-    /// How far it is ahead, in microseconds.
+    /// How far the clock is ahead, in microseconds.
     pub ahead: i64,
 }
 

@@ -10,7 +10,7 @@ pub(super) fn wrong_arguments(name: &str) -> Reply {
 
 /// The reply to a command that this version of the server does not have.
 fn unknown(version: Version, command: &[Vec<u8>]) -> Reply {
-    /// The server repeats no more than this many bytes.
+    /// The error quotes at most this many bytes of the arguments.
     const MAX_REPEATED: usize = 128;
     let Some((name, arguments)) = command.split_first() else {
         return Reply::error("ERR unknown command");
@@ -36,7 +36,7 @@ fn unknown(version: Version, command: &[Vec<u8>]) -> Reply {
     ))
 }
 
-/// The name of a command in small letters, and its arguments.
+/// Splits a command into its lowercase name and its arguments.
 pub(super) fn split(command: &[Vec<u8>]) -> (String, &[Vec<u8>]) {
     let name = command.first().map(|name| String::from_utf8_lossy(name).to_lowercase());
     (name.unwrap_or_default(), command.get(1..).unwrap_or_default())
@@ -157,7 +157,7 @@ fn members(found: Vec<(Vec<u8>, f64)>, options: &[Vec<u8>]) -> Result<Reply, Str
     }
 }
 
-/// A score. Those of the library are whole numbers, which all versions write in the same way.
+/// Formats a score. The library uses only integer scores, which all versions format alike.
 fn number(score: f64) -> Reply {
     Reply::bulk(score.to_string())
 }
@@ -173,7 +173,7 @@ fn zadd(data: &mut View<'_>, key: &[u8], given: &[u8], member: &[u8]) -> Result<
     data.zadd(key, score, member).map(|is_new| Reply::Int(is_new.into()))
 }
 
-/// The first and the last score of a range. Both belong to it.
+/// Parses the inclusive bounds of a score range.
 fn scores(least: &[u8], most: &[u8]) -> Result<(f64, f64), String> {
     let both = score(least).zip(score(most));
     both.ok_or_else(|| "ERR min or max is not a float".to_owned())
@@ -192,9 +192,8 @@ fn zremrangebyscore(data: &mut View<'_>, key: &[u8], least: &[u8], most: &[u8]) 
     Ok(Reply::Int(i64::try_from(removed).unwrap_or(i64::MAX)))
 }
 
-/// Returns true for the options of XADD that this server knows: MAXLEN and a number, which `~` or
-/// `=` may precede. NOMKSTREAM may come first. The entries are not stored, so the number does not
-/// matter.
+/// Whether the `XADD` options have the supported form, `[NOMKSTREAM] MAXLEN [~|=] count`. The count
+/// is ignored, because entries are not stored.
 fn is_trimmed(options: &[Vec<u8>]) -> bool {
     let options = match options {
         [first, others @ ..] if first.eq_ignore_ascii_case(b"nomkstream") => others,

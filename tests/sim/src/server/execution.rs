@@ -13,19 +13,19 @@ pub struct Execution {
     pub at: Duration,
     /// The connection that sent it.
     pub session: SessionId,
-    /// The command's name in small letters.
+    /// The command's name in lowercase.
     pub name: String,
     /// The arguments of a command, or the keys and arguments of a script.
     pub arguments: Vec<Vec<u8>>,
     /// The reply.
     pub reply: Reply,
-    /// What it has written, in order.
+    /// The request's writes, in order.
     pub writes: Vec<Write>,
-    /// The holders of all locks before it.
+    /// The holders of all locks before the request.
     pub before: Vec<Holder>,
-    /// The holders of all locks after it.
+    /// The holders of all locks after the request.
     pub after: Vec<Holder>,
-    /// Redlock's fencing counter after it.
+    /// Redlock's fencing counter after the request.
     pub counter: Option<u64>,
     /// Errors that no fault explains: an unknown command, invalid arguments, or a Lua error. They
     /// are recorded because `redis.pcall` and the library's fallbacks would hide them.
@@ -35,7 +35,7 @@ pub struct Execution {
 /// Something that a command has stored or published.
 #[derive(Debug, Clone)]
 pub enum Write {
-    /// A key, and its new text or set member.
+    /// A key, and its new string value or set member.
     Value(Vec<u8>, Vec<u8>),
     /// An entry of a stream.
     Entry(StreamId),
@@ -43,7 +43,7 @@ pub enum Write {
     Message(Vec<u8>),
 }
 
-/// The parts of a [`Execution`] that are collected while the request runs.
+/// The parts of an [`Execution`] that are collected while the request runs.
 #[derive(Default)]
 pub(super) struct Log {
     pub(super) writes: Vec<Write>,
@@ -55,8 +55,8 @@ impl Log {
         self.writes.push(Write::Value(key.to_vec(), value.to_vec()));
     }
 
-    /// Records the reply if it rejects the command itself. Errors that depend on the server's state
-    /// have other codes than ERR, except that for an old stream id.
+    /// Records an `ERR` reply as a defect, because it means that the command was malformed. The
+    /// exception is the error for an outdated stream id, which valid commands can get.
     pub(super) fn check(&mut self, command: &str, reply: &Reply) {
         if let Reply::Error(error) = reply
             && error.starts_with("ERR")

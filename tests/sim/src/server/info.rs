@@ -18,7 +18,7 @@ impl Server {
 
     /// INFO, with the fields that the library reads.
     pub(super) fn info(&self, at: Duration) -> String {
-        // Redis subtracts two times in whole seconds.
+        // Redis rounds both times down to whole seconds before it subtracts them.
         let uptime = self.clock.micros(at) / 1_000_000 - self.started / 1_000_000;
         let mut lines = vec!["# Server".to_owned()];
         lines.extend(match self.version.product {
@@ -27,7 +27,7 @@ impl Server {
                 "redis_mode:standalone".to_owned(),
             ],
             Product::Valkey => vec![
-                // The version of Redis with which it is compatible.
+                // Valkey also reports the Redis version that it is compatible with.
                 "redis_version:7.2.4".to_owned(),
                 "server_name:valkey".to_owned(),
                 format!("valkey_version:{}", self.version),

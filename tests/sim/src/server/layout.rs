@@ -11,7 +11,7 @@ use super::store::Value;
 
 /// The stream from which one server draws its fencing tokens.
 pub(crate) const FENCE_STREAM: &[u8] = b"lock:distributed-lock:fences";
-/// The largest fencing token that a server of Redlock knows.
+/// The key of a Redlock server's fencing counter.
 pub(crate) const FENCE_COUNTER: &[u8] = b"lock:distributed-lock:fence";
 
 /// A claim that holds a lock on a server.
@@ -23,13 +23,12 @@ pub struct Holder {
     pub claim: Vec<u8>,
     /// The remaining time in ms.
     pub left: i64,
-    /// Others may hold the lock, too.
+    /// Whether the lock can have several holders.
     pub is_shared: bool,
 }
 
 impl Server {
-    /// The holders of a lock. If the lock's value has a mode, they are in a sorted
-    /// set beside it. A reserved lock has no holder.
+    /// Returns the holders of a lock. For shared locks and permits, they come from the holder set.
     pub(crate) fn holders(&self, lock: &[u8], at: Duration) -> Vec<Holder> {
         let Some((_, Some(value), left)) = self.keys(at).find(|(name, ..)| *name == lock) else {
             return Vec::new();
@@ -66,7 +65,7 @@ impl Server {
         locks.flat_map(|(lock, ..)| self.holders(lock, at)).collect()
     }
 
-    /// The largest fencing token that [`FENCE_STREAM`] can have made.
+    /// Returns an upper bound on the fencing tokens that [`FENCE_STREAM`] has issued.
     pub(crate) fn last_fence(&self, at: Duration) -> Option<u64> {
         match self.store.value(FENCE_STREAM, self.clock.micros(at))? {
             Value::Stream(last) => Some(last.largest_fence()),
@@ -83,7 +82,7 @@ impl Server {
     }
 }
 
-/// Whether the key is a lock, and not one that the library stores besides its locks.
+/// Whether the key is a lock, rather than one of the library's internal keys.
 pub(crate) fn is_lock(name: &[u8]) -> bool {
     name.starts_with(b"lock:") && !name.starts_with(b"lock:distributed-lock:")
 }
@@ -92,12 +91,12 @@ pub(crate) fn is_wait_queue(name: &[u8]) -> bool {
     name.starts_with(b"lock:distributed-lock:waiters:")
 }
 
-/// Whether the key is a wait queue, or the time of its next gap.
+/// Whether the key is a wait queue, or schedules the queue's next gap for polling clients.
 pub(crate) fn belongs_to_waiters(name: &[u8]) -> bool {
     is_wait_queue(name) || name.starts_with(b"lock:distributed-lock:gap:")
 }
 
-/// The lock whose holders are in the set with this name. `None`: it is no such set.
+/// Returns the lock that a holder set belongs to, or `None` if `name` is not a holder set.
 pub(crate) fn lock_of_holders(name: &[u8]) -> Option<Vec<u8>> {
     let rest = name.strip_prefix(b"lock:distributed-lock:holders:{")?;
     let end = rest.windows(2).position(|part| part == b"}:")?;
@@ -120,14 +119,14 @@ pub(crate) fn mentions(text: &[u8], claim: &[u8]) -> bool {
     token.is_some_and(|token| String::from_utf8_lossy(text).contains(token))
 }
 
-/// Where the time is in the value of a claim.
+/// Returns the byte range of the timestamp in a claim's value.
 pub(crate) fn time_field(value: &[u8]) -> Option<Range<usize>> {
     let mut fields = fields(value);
     let start = fields.next()?.len() + fields.next()?.len() + 2;
     Some(start..start + fields.next()?.len())
 }
 
-/// Whether others may hold a lock together with the claim that has this value.
+/// Whether the claim's value describes a shared lock or a permit.
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     fields(value)
         .nth(3)

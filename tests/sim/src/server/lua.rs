@@ -13,7 +13,7 @@ use super::store::View;
 use super::version::Version;
 
 thread_local! {
-    /// All servers and seeds of a thread share it, so that each script is compiled once.
+    /// One interpreter per thread, so that each script is compiled only once for all seeds.
     static INTERPRETER: mlua::Result<Interpreter> = Interpreter::new();
 }
 
@@ -36,7 +36,7 @@ pub(super) fn run(data: &mut View<'_>, source: &str, keys: &[Vec<u8>], arguments
 
 struct Interpreter {
     lua: Lua,
-    /// The two results of `sandbox.lua`.
+    /// The script environment and the runner function that `sandbox.lua` returns.
     globals: Table,
     run: Function,
     /// The scripts, by their source.
@@ -80,12 +80,12 @@ impl Interpreter {
     }
 }
 
-/// `redis.pcall`.
+/// Implements `redis.pcall`.
 fn execute(lua: &Lua, data: &mut View<'_>, words: &MultiValue) -> mlua::Result<Value> {
     let command = words.iter().map(|word| to_argument(lua, data.version, word));
     let command = command.collect::<mlua::Result<Vec<_>>>()?;
     let reply = match commands::execute(data, &command) {
-        // A real server names the script's line here.
+        // A real server reports the script's line number instead of 0.
         Reply::Error(error) if data.version.is_before_7() && error.starts_with("OOM") => {
             Reply::Error(format!("@user_script: 0: -{error}"))
         }

@@ -45,22 +45,22 @@ pub struct Server {
     pub clock: ServerClock,
     /// The program and its version.
     pub version: Version,
-    /// True if the server is out of memory. Then it refuses writes that need some.
+    /// True if the server is out of memory, and refuses writes that allocate.
     pub full: bool,
-    /// A bug that it puts into the scripts.
+    /// A bug to inject into the scripts.
     pub patch: Option<Patch>,
-    /// True if it has received a script to which the patch applies.
+    /// True if the patch has matched a script.
     pub has_patched: bool,
     /// The commands and scripts that it executed since the observer last took them.
     pub executions: Vec<Execution>,
     store: Store,
-    /// What the present request has done so far.
+    /// The writes and defects of the current request.
     log: Log,
-    /// The scripts that it was sent since its start, by their hashes.
+    /// The script cache, indexed by hash.
     scripts: BTreeMap<String, Arc<str>>,
     sessions: BTreeMap<SessionId, Session>,
     last_session: SessionId,
-    /// The number of its starts, which is part of the run id.
+    /// The number of times that the server has started. It is part of the run id.
     incarnation: u32,
     /// The time of the last start, in microseconds of its own clock.
     started: i64,
@@ -76,7 +76,7 @@ impl Server {
         }
     }
 
-    /// Starts it with a new run id, without scripts and connections. The data is still there.
+    /// Starts or restarts the server. It keeps its data, but loses its scripts and connections.
     pub fn start(&mut self, at: Duration) {
         self.incarnation += 1;
         self.started = self.clock.micros(at);
@@ -89,13 +89,12 @@ impl Server {
         self.store.clear();
     }
 
-    /// SCRIPT FLUSH.
+    /// Clears the script cache, as `SCRIPT FLUSH` does.
     pub fn forget_scripts(&mut self) {
         self.scripts.clear();
     }
 
-    /// All keys: the name, the value if it is a text, and the remaining time to live
-    /// in ms.
+    /// Returns each key's name, its value if it is a string, and its remaining ttl in ms.
     pub fn keys(&self, at: Duration) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         self.store.keys(self.clock.micros(at))
     }
@@ -136,8 +135,7 @@ impl Server {
         reply
     }
 
-    /// Executes a command that is about the server or the connection. `None`: it is another
-    /// command.
+    /// Executes a server or connection command. Returns `None` for any other command.
     fn execute_server_command(
         &mut self,
         id: SessionId,

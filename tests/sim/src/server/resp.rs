@@ -30,7 +30,7 @@ impl Reply {
         Self::Bulk(text.into())
     }
 
-    /// An error: its code, a space, its text.
+    /// An error reply. `text` starts with the error code, such as `ERR`.
     pub fn error(text: impl Into<String>) -> Self {
         Self::Error(text.into())
     }
@@ -76,7 +76,7 @@ pub fn command(parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoCommand;
 
-/// Removes the first command from `buffer` and returns it. `None`: it is incomplete.
+/// Removes the first command from `buffer` and returns it, or `None` if it is incomplete.
 pub fn next_command(buffer: &mut Vec<u8>) -> Result<Option<Vec<Vec<u8>>>, NoCommand> {
     let mut place = 0;
     let Some(count) = number(buffer, &mut place, b'*')? else {

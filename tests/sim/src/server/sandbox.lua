@@ -1,5 +1,5 @@
--- The environment of a script, as Redis has it. Returns the globals, and a function that runs a
--- script. All runs of a thread share them, so a script must not be able to leave anything here.
+-- Imitates Redis's script sandbox. Returns the globals and a function that runs a script. The
+-- globals are read-only, because all runs on a thread share them.
 local execute
 
 local function read_only(name, fields)
@@ -35,7 +35,7 @@ function redis.status_reply(text)
   return {ok = text}
 end
 
--- A script that catches the error of a command gets its text.
+-- As in Redis, `pcall` returns a command's error as a string, not as a table.
 local function with_error_text(ok, ...)
   local raised = ...
   if not ok and type(raised) == 'table' and raised.err then

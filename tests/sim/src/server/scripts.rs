@@ -15,14 +15,14 @@ use super::{Server, commands};
 pub struct Patch {
     /// The text to replace, wherever it occurs.
     pub from: &'static str,
-    /// Its replacement.
+    /// The replacement text.
     pub to: &'static str,
 }
 
 impl Server {
     pub(super) fn eval(&mut self, source: &[u8], rest: &[Vec<u8>], at: Duration) -> Reply {
         let mut source = String::from_utf8_lossy(source);
-        // Before the patch, because the client names the script by the text that it has sent.
+        // Hash before patching, because the client's `EVALSHA` uses the hash of the original.
         let hash = Script::new(&source).get_hash().to_owned();
         if let Some(patch) = self.patch.filter(|patch| source.contains(patch.from)) {
             source = source.replace(patch.from, patch.to).into();
@@ -32,7 +32,7 @@ impl Server {
         self.evalsha(&hash, rest, at)
     }
 
-    /// `rest`: the number of keys, the keys and the arguments.
+    /// Runs a cached script. `rest` holds the key count, the keys and the arguments.
     pub(super) fn evalsha(&mut self, hash: &str, rest: &[Vec<u8>], at: Duration) -> Reply {
         let split = rest
             .split_first()
@@ -53,7 +53,7 @@ impl Server {
                 error
             }
         };
-        // A real server names the script's line in place of the 0.
+        // A real server reports the script's line number instead of 0.
         Reply::Error(if self.version.is_before_7() {
             format!("ERR Error running script (call to f_{hash}): @user_script:0: {error}")
         } else {

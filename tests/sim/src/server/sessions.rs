@@ -10,8 +10,7 @@ use super::resp::Reply;
 use super::store::View;
 use super::{Server, commands};
 
-/// The number of a connection. No other connection of the server has the same one, also after a
-/// restart.
+/// Identifies a connection. A server never reuses an id, even after a restart.
 pub type SessionId = u64;
 
 /// Takes the bytes that the server sends over a connection.
@@ -48,7 +47,7 @@ impl Server {
         }
     }
 
-    /// The error if the connection has a subscription, with which RESP2 allows only a few commands.
+    /// Returns an error if the connection is subscribed and RESP2 forbids the command in that state.
     pub(super) fn refuse(&self, id: SessionId, name: &str) -> Option<Reply> {
         let is_subscribed = self
             .sessions

@@ -1,4 +1,4 @@
-//! Sorted sets, as far as the holders and waiters of a lock need them.
+//! The sorted set commands that holder sets and wait queues need.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl View<'_> {
         Ok(is_new)
     }
 
-    /// ZREM of one member. Returns whether there was one.
+    /// Removes one member (`ZREM`). Returns whether it existed.
     pub(super) fn zrem(&mut self, key: &[u8], member: &[u8]) -> Result<bool, String> {
         self.need_no_memory();
         let removed = self.sorted_set(key)?.and_then(|set| set.remove(member));
@@ -52,13 +52,11 @@ impl View<'_> {
         Ok(removed.unwrap_or_default())
     }
 
-    /// ZSCORE.
     pub(super) fn zscore(&mut self, key: &[u8], member: &[u8]) -> Result<Option<f64>, String> {
         Ok(self.sorted_set(key)?.and_then(|set| set.get(member).copied()))
     }
 
-    /// ZRANGE key 0 -1: all members and their scores, in the order of the scores. ZCARD and
-    /// ZREVRANGE need no more.
+    /// Returns all members with their scores, ordered by score.
     pub(super) fn zrange(&mut self, key: &[u8]) -> Result<Vec<(Vec<u8>, f64)>, String> {
         let mut members: Vec<_> = self.sorted_set(key)?.cloned().unwrap_or_default().into_iter().collect();
         // The sort is stable, so members with equal scores stay in the order of their bytes.

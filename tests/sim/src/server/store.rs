@@ -31,15 +31,15 @@ struct Entry {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Store(BTreeMap<Vec<u8>, Entry>);
 
-/// The data during one command or script. The time does not change in it, as on a real server.
+/// A view of the data for one command or script. Time stands still meanwhile, as in Redis.
 pub(super) struct View<'a> {
     pub(super) store: &'a mut Store,
     pub(super) version: Version,
 
     /// Microseconds of the server's clock.
     pub(super) now: i64,
-    /// The server refuses writes that need memory. In a script, it allows all writes after the
-    /// first one that it allowed.
+    /// Whether writes that allocate are refused. As in Redis, a script's first successful write
+    /// lifts this for the rest of the script.
     pub(super) full: bool,
     /// The connections, for PUBLISH.
     pub(super) sessions: &'a BTreeMap<SessionId, Session>,
@@ -54,8 +54,8 @@ impl Store {
         self.0.clear();
     }
 
-    /// The keys that exist at `now` (microseconds of the server's clock): the name,
-    /// the value if it is a text, and the remaining time to live in milliseconds.
+    /// Returns each live key's name, its value if it is a string, and its remaining ttl in ms.
+    /// `now` is the server's time in microseconds.
     pub(super) fn keys(&self, now: i64) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         let now = now / 1_000;
         self.0
@@ -118,7 +118,7 @@ impl View<'_> {
         }
     }
 
-    /// Called before a write that needs memory.
+    /// Fails if the server is out of memory. Call it before a write that allocates.
     pub(super) fn need_memory(&self) -> Result<(), String> {
         if self.full {
             Err(OUT_OF_MEMORY.to_owned())
@@ -127,12 +127,11 @@ impl View<'_> {
         }
     }
 
-    /// Called before a write that needs no memory: after it, a script may do every write.
+    /// Records a write that does not allocate. Redis then allows all further writes of the script.
     pub(super) fn need_no_memory(&mut self) {
         self.full = false;
     }
 
-    /// GET.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, String> {
         match self.value(key) {
             None => Ok(None),
@@ -141,7 +140,7 @@ impl View<'_> {
         }
     }
 
-    /// SET key value, with PX if there is a `ttl`.
+    /// Implements `SET`, with `PX` if there is a `ttl`.
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], ttl: Option<&[u8]>) -> Result<(), String> {
         self.need_memory()?;
         let expires_at = ttl.map(|ttl| self.expiry_of_set(ttl)).transpose()?;
@@ -151,7 +150,7 @@ impl View<'_> {
         Ok(())
     }
 
-    /// SET with KEEPTTL, of a key that exists.
+    /// Replaces the value of an existing key, and keeps its ttl (`SET … KEEPTTL`).
     pub(super) fn replace(&mut self, key: &[u8], value: &[u8]) {
         self.log.stored(key, value);
         if let Some(entry) = self.store.0.get_mut(key) {
@@ -159,7 +158,7 @@ impl View<'_> {
         }
     }
 
-    /// DELIFEQ. Returns whether the key had the value, and is deleted.
+    /// Deletes the key if it has this value (`DELIFEQ`). Returns whether it was deleted.
     pub(super) fn del_if_equal(&mut self, key: &[u8], value: &[u8]) -> Result<bool, String> {
         self.need_no_memory();
         let is_equal = self.get(key)?.as_deref() == Some(value);
@@ -186,7 +185,7 @@ impl View<'_> {
             .map_or(-2, |entry| entry.expires_at.map_or(-1, |at| at - now))
     }
 
-    /// PEXPIRE. Deletes the key if the time is over already.
+    /// Sets the key's ttl (`PEXPIRE`). A ttl of zero or less deletes the key.
     pub(super) fn pexpire(&mut self, key: &[u8], ttl: &[u8]) -> Result<bool, String> {
         self.need_no_memory();
         let expires_at = self.expiry(ttl, "pexpire", i64::MIN)?;
@@ -201,12 +200,12 @@ impl View<'_> {
         Ok(true)
     }
 
-    /// TIME: seconds, and the microseconds of the second.
+    /// Returns the seconds and microseconds of the server's clock (`TIME`).
     pub(super) fn time(&self) -> (i64, i64) {
         (self.now / 1_000_000, self.now % 1_000_000)
     }
 
-    /// When a key expires that SET stores with PX `ttl` now.
+    /// Returns the expiry time for `SET … PX ttl`.
     pub(super) fn expiry_of_set(&self, ttl: &[u8]) -> Result<i64, String> {
         self.expiry(ttl, "set", 1)
     }
@@ -226,7 +225,7 @@ impl View<'_> {
     }
 }
 
-/// The reply to a command: an error of the store is an error reply.
+/// Converts an error of the store into an error reply.
 pub(super) fn reply(result: Result<Reply, String>) -> Reply {
     result.unwrap_or_else(Reply::Error)
 }

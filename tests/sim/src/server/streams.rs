@@ -1,5 +1,4 @@
-//! Streams, as far as fencing tokens need them: only the id of the last entry, because nobody reads
-//! the entries.
+//! Streams, which issue fencing tokens. Only the last id is stored, because nobody reads entries.
 
 use std::fmt;
 
@@ -27,18 +26,18 @@ impl StreamId {
         })
     }
 
-    /// The id as a fencing token (see `fences.lua`). `None`: the second part has more than three
-    /// digits, so the number could be that of a later id.
+    /// Converts the id to a fencing token (see `fences.lua`). Returns `None` if the sequence number
+    /// exceeds 999, because the token would collide with a later millisecond's.
     pub(crate) fn fence(self) -> Option<u64> {
         (self.number < 1_000).then(|| self.ms * 1_000 + self.number)
     }
 
-    /// The largest fencing token of this id and those before it.
+    /// Returns the largest fencing token that any id up to this one can represent.
     pub(super) fn largest_fence(self) -> u64 {
         self.ms * 1_000 + self.number.min(999)
     }
 
-    /// The id that the server makes at the time `now`, in milliseconds.
+    /// Returns the next id that the server generates at `now` (in milliseconds).
     fn next(self, now: u64) -> Self {
         if now > self.ms {
             return Self { ms: now, number: 0 };
@@ -57,7 +56,7 @@ impl fmt::Display for StreamId {
 }
 
 impl View<'_> {
-    /// XADD with MAXLEN. `id`: `*`, or an id above the last one. Returns the entry's id.
+    /// Implements `XADD`, and returns the new id. `id` must be `*` or above the last id.
     pub(super) fn xadd(&mut self, key: &[u8], id: &[u8]) -> Result<StreamId, String> {
         self.need_memory()?;
         let given = if id == b"*" {

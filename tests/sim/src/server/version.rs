@@ -62,12 +62,12 @@ impl Version {
         self.product == Product::Redis && self.number >= (8, 4, 0)
     }
 
-    /// From 7.2, a float has only as many digits as it needs. Before, it has 17.
+    /// From 7.2, floats are formatted with as few digits as possible. Older versions use 17.
     pub(super) fn writes_shortest_floats(self) -> bool {
         self.number >= (7, 2, 0)
     }
 
-    /// Redis 7.0 allows `SET … NX GET`, and words errors in another way than the versions before.
+    /// Versions before 7.0 reject `SET … NX GET`, and word some errors differently.
     pub(super) fn is_before_7(self) -> bool {
         self.number < (7, 0, 0)
     }

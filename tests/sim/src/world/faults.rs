@@ -110,7 +110,7 @@ impl World {
             Kind::Freeze(server) => self.servers[server].freeze(false),
             Kind::Full(server) => self.servers[server].server().full = false,
             Kind::Kill(index) => {
-                // The kernel finds the new process when it starts.
+                // Start the process first, because the restarted kernel task takes its channel.
                 self.start_machine(index)?;
                 self.sim.bounce(machine(index));
             }

@@ -19,9 +19,9 @@ pub(super) const PORT: u16 = 6379;
 #[derive(Clone)]
 pub(super) struct Host {
     server: Arc<Mutex<Server>>,
-    /// They outlive a restart, as the data may.
+    /// The substituted timestamps. They survive a restart, because stored values may contain them.
     timestamps: Arc<Mutex<Timestamps>>,
-    /// Not tokio's `watch`, which wakes in a random order.
+    /// Whether the server is frozen. tokio's `watch` would wake tasks in a nondeterministic order.
     frozen: Arc<(AtomicBool, Notify)>,
 }
 
@@ -34,7 +34,7 @@ impl Host {
         }
     }
 
-    /// Never held across an await.
+    /// Locks the server. Do not hold the guard across an await.
     pub(super) fn server(&self) -> MutexGuard<'_, Server> {
         self.server.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,7 +80,7 @@ impl Host {
         let mut chunk = [0; 4096];
         while let Ok(read @ 1..) = incoming.read(&mut chunk).await {
             buffer.extend_from_slice(&chunk[..read]);
-            // After a freeze, it executes what it has received, even if the client has timed out.
+            // After a freeze, the server executes buffered commands even if the client has timed out.
             while let Ok(Some(mut command)) = resp::next_command(&mut buffer) {
                 self.thawed().await;
                 for argument in &mut command {

@@ -53,17 +53,17 @@ impl Machine {
         })
     }
 
-    /// Stops it until the true time `until`.
+    /// Pauses the process until the true time `until`.
     pub(super) fn pause(&mut self, until: Duration) {
         self.paused_until = self.paused_until.max(until);
     }
 
-    /// Whether it has also run in the last step. Right after a pause, its timers may be late.
+    /// Whether the process has been running for two steps. Just after a pause, its timers may be late.
     pub(super) fn is_awake(&self, now: Duration, step: Duration) -> bool {
         self.paused_until + 2 * step < now
     }
 
-    /// Runs it up to `now`, unless it is paused.
+    /// Runs the process up to `now`, unless it is paused.
     pub(super) fn run_to(&mut self, now: Duration, step: Duration) {
         if now < self.paused_until {
             return;
@@ -79,7 +79,7 @@ impl Machine {
         });
     }
 
-    /// Runs it for `time` without a network. Returns the number of tasks that are still alive.
+    /// Runs the process for `time` without a network. Returns the number of tasks still alive.
     pub(super) fn tasks_after(&self, time: Duration) -> usize {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
         self.runtime.metrics().num_alive_tasks()
@@ -90,7 +90,7 @@ impl Machine {
         self.runtime.enter()
     }
 
-    /// Whether its main task has ended, or its panic as an error.
+    /// Returns whether the main task has ended, or an error if it panicked.
     pub(super) fn has_ended(&mut self) -> Result<bool, String> {
         match &mut self.main {
             Some(main) if main.is_finished() => {

@@ -22,12 +22,11 @@ use crate::server::{Server, ServerClock};
 
 /// The time of one step.
 pub const STEP: Duration = Duration::from_millis(2);
-/// The time after the faults in which all processes must end.
+/// All processes must end within this time after the last fault.
 const LIMIT: Duration = Duration::from_secs(40);
-/// The time after the faults in which all delayed messages arrive.
+/// Delayed messages arrive within this time after the last fault.
 const SETTLED: Duration = Duration::from_millis(100);
-/// The longest time that a task may continue after its manager has ended. A release is repeated for
-/// 30 s.
+/// How long a task may outlive its manager. It exceeds the 30 s for which a release is retried.
 const LINGER: Duration = Duration::from_secs(35);
 
 /// One run.
@@ -46,7 +45,7 @@ pub(crate) struct World {
 impl World {
     /// Makes the servers and starts the client processes, which begin to run at the first step.
     pub(crate) fn new(plan: &Plan, printed: bool) -> std::io::Result<Self> {
-        // For the random numbers of the library, such as jitter.
+        // Seed the library's own randomness, such as its retry jitter.
         fastrand::seed(plan.seed);
         let plan = Arc::new(plan.clone());
         let mut sim = turmoil::Builder::new()
@@ -196,7 +195,7 @@ impl World {
         }
     }
 
-    /// All tasks of the library end by themselves after the shutdown.
+    /// Checks that no task of the library keeps running after the shutdown.
     fn check_tasks(&mut self) {
         for (index, machine) in self.machines.iter().enumerate() {
             let observer = lock(&self.observer);

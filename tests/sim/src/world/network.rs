@@ -1,7 +1,7 @@
-//! The network as a client process sees it, and the machine's kernel between the two.
+//! Connects a client process to the simulated network.
 //!
-//! A kernel is a host of the simulated network. The process talks to it through a pipe, so that a
-//! process can be paused while its kernel continues: what arrives meanwhile is there when it wakes.
+//! The process talks through a pipe to a turmoil host, which acts as its kernel. The kernel keeps
+//! receiving data while the process is paused.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,7 +24,7 @@ struct Connect {
 /// The process's end of the channel to its kernel.
 struct Connector(mpsc::UnboundedSender<Connect>);
 
-/// The kernel's end of that channel, until the kernel starts.
+/// Stores the kernel's end of the `Connector` channel until the kernel starts.
 #[derive(Clone, Default)]
 pub(super) struct Socket(Arc<Mutex<Option<mpsc::UnboundedReceiver<Connect>>>>);
 
@@ -62,7 +62,7 @@ pub(super) async fn kernel(socket: Socket) -> turmoil::Result {
             tokio::task::spawn_local(carry(request));
         }
     }
-    // The process is gone; the host stays.
+    // The process has exited, but its host must keep running.
     std::future::pending().await
 }
 
@@ -78,7 +78,7 @@ async fn carry(mut request: Connect) {
         Ok(mut stream) => {
             let (ours, mut theirs) = duplex(BUFFER);
             if request.reply.send(Ok(ours)).is_ok() {
-                // However it ends, both ends are closed.
+                // Ignore errors, because both ends are closed either way.
                 let _ = copy_bidirectional(&mut stream, &mut theirs).await;
             }
         }

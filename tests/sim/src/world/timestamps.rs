@@ -1,19 +1,18 @@
 //! Keeps the real clock out of a run.
 //!
-//! The value of a claim contains the time of its request, from the clock of the machine on which
-//! the simulation runs. Scripts compare these times to find the oldest holder, so the result would
-//! differ between two runs of a seed. A server therefore sees substitutes, which order the claims
-//! by their arrival. Clients get their own values back.
+//! A claim's value contains a wall-clock timestamp, which scripts compare to find the oldest
+//! holder. To keep runs deterministic, servers see substitutes that follow the order of arrival.
+//! Replies get the original timestamps back.
 
 use std::collections::BTreeMap;
 
 use crate::server::layout::{identity, time_field};
 
-/// The length of a time in milliseconds since 1970. A substitute has the same, so the lengths in a
-/// reply stay right.
+/// The number of digits in a Unix timestamp in milliseconds. Substitutes have as many, so that RESP
+/// length prefixes stay valid.
 const DIGITS: usize = 13;
 
-/// The substitutes of one server.
+/// Maps between real and substitute timestamps for one server.
 #[derive(Default)]
 pub(super) struct Timestamps {
     /// The number of each claim, in the order of arrival.

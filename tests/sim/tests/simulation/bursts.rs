@@ -90,7 +90,7 @@ impl Remote {
     }
 }
 
-/// Managers that have their connections, on a server that has the scripts.
+/// Returns warmed-up managers: their connections are open, and the server has cached the scripts.
 async fn managers<const N: usize>(rtt: Duration) -> [LockManager; N] {
     fastrand::seed(7);
     let network = Arc::new(Remote::new("s1", rtt));
@@ -214,7 +214,7 @@ async fn permits_stay_in_use_while_most_waiters_time_out() {
     let in_last_second = began
         .filter(|began| (ms(1_000)..ms(2_000)).contains(&(*began - started)))
         .count();
-    // Each permit once in four round trips.
+    // Each of the 5 permits must be used at least once every four round trips (160 ms).
     assert!(in_last_second >= 5 * 1_000 / 160, "{in_last_second}");
 }
 
@@ -260,13 +260,15 @@ async fn calls_with_common_key_take_one_round_trip_each() {
         };
         let ((_, released), holds) = join(hold(job(&other), ms(2_000)), join_all((0..CALLS).map(call))).await;
         let each = (holds.into_iter().max().unwrap().0 - released) / CALLS;
-        // After 100 ms the next waiter polls, and that poll may be in flight at the release.
+        // With a body over 100 ms, the next waiter's poll may be in flight at the release, which
+        // costs another round trip.
         let most = if body < ms(100) { RTT * 5 / 4 } else { RTT * 2 };
         assert!(each <= body + most, "{each:?} with a body of {body:?}");
     }
 }
 
-/// A waiter that delays its request until the release has no position that would protect it.
+/// A waiter that delays its request until the release is not in the server's queue, so another
+/// process could overtake it.
 #[tokio::test(start_paused = true)]
 async fn later_process_rarely_overtakes_calls_with_common_key() {
     let [locks, other] = managers(RTT).await;
@@ -284,7 +286,7 @@ async fn later_process_rarely_overtakes_calls_with_common_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn common_key_hand_offs_stay_fast_near_timeout() {
+async fn common_key_keeps_throughput_while_waiters_time_out() {
     let ([locks], started) = (managers(RTT).await, Instant::now());
     let body = async || {
         sleep(ms(1)).await;
@@ -314,7 +316,7 @@ async fn common_key_keeps_throughput_while_two_processes_time_out() {
         let calls = at_rate(per_second, per_second * 20, call).await;
         let ended = calls.into_iter().filter_map(|call| call.output.ok());
         let in_ten_seconds = ended.filter(|at| (ms(10_000)..ms(20_000)).contains(at)).count();
-        // The body and four round trips for each.
+        // Each call may take 180 ms: 20 ms for the body, plus four round trips.
         assert!(
             in_ten_seconds >= 10_000 / 180,
             "{in_ten_seconds} at {per_second} a second"
@@ -328,7 +330,7 @@ async fn inspect_counts_all_waiters_for_common_key() {
     let [locks, other] = managers(RTT).await;
     let _holder = job(&other).acquire().await.unwrap();
     let call = async |account| {
-        // The others find the key known as busy.
+        // Let the first call go ahead, so that the manager already knows that the key is busy.
         sleep(RTT * 4 * u32::from(account > 0)).await;
         transfer(&locks, account).acquire().await
     };
@@ -341,13 +343,14 @@ async fn inspect_counts_all_waiters_for_common_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn burst_waiting_for_other_key_leaves_common_key_available() {
+async fn multi_key_waiters_blocked_elsewhere_do_not_starve_common_key() {
     const CALLS: u32 = 1_100;
     let [locks, other] = managers(RTT).await;
     let _stock = other.lock("stock").acquire().await.unwrap();
     let holder = job(&other).acquire().await.unwrap();
     let call = async |account| {
-        // The burst finds `job` known as busy, and learns about `stock` only after its release.
+        // Start once the manager knows that `job` is busy. The calls then discover that `stock` is
+        // busy only after `job` is released.
         sleep(RTT * 4).await;
         let keys = [format!("account:{account}"), "job".to_owned(), "stock".to_owned()];
         locks.lock_all(keys).wait(ms(600_000)).acquire().await
@@ -360,14 +363,14 @@ async fn burst_waiting_for_other_key_leaves_common_key_available() {
         join(hold(transfer(&locks, 0), Duration::ZERO), release).await;
         let started = Instant::now();
         let (began, _) = hold(transfer(&locks, 0), Duration::ZERO).await;
-        // Each earlier call has at most one turn.
+        // Each call of the burst may go first at most once.
         assert!(began - started < RTT * 3 * CALLS, "{:?}", began - started);
     };
     poll_until(join_all((1..=CALLS).map(call)), others).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn burst_for_two_keys_leaves_free_key_available() {
+async fn waiters_for_two_keys_do_not_block_the_free_key() {
     let [locks, other] = managers(RTT).await;
     let _stock = other.lock("stock").acquire().await.unwrap();
     let holder = job(&other).acquire().await.unwrap();
@@ -400,8 +403,8 @@ async fn redlock_managers<const N: usize>() -> [LockManager; N] {
     join_all((0..N).map(connect)).await.try_into().unwrap()
 }
 
-/// Without a wait queue on the server, each call could get one key, release it, and so wake the
-/// other call for the same again (a livelock).
+/// Redlock has no wait queue. Two calls could each get one key, release it, and wake each other
+/// forever.
 #[tokio::test(start_paused = true)]
 async fn redlock_calls_for_same_keys_do_not_livelock() {
     let [one, two] = redlock_managers().await;
@@ -440,8 +443,7 @@ async fn redlock_calls_for_overlapping_keys_do_not_livelock() {
     }
 }
 
-/// A call that is refused one key must not keep taking a later one, which is the first key of
-/// another call.
+/// A call that is refused one key must not keep taking its later keys, which other calls need first.
 #[tokio::test(start_paused = true)]
 async fn chain_of_overlapping_redlock_calls_does_not_livelock() {
     let managers: [_; 4] = redlock_managers().await;

@@ -22,7 +22,7 @@ fn scripts_reply_as_recorded() {
     expect_file!["script_replies.txt"].assert_eq(&transcripts.collect::<Vec<_>>().join("\n"));
 }
 
-/// On the server that `REDIS_SERVER` names, or the installed one.
+/// Uses the server in `REDIS_SERVER`, or else the installed one.
 #[test]
 fn simulated_server_replies_like_real_server() {
     let server = RedisServer::start();

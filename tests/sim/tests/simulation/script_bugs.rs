@@ -1,13 +1,13 @@
-//! A bug in a script makes a seed fail. The seeds are among those of
-//! `cargo xtask ci --only simulation`, so that step fails, too, if the library gets such a bug.
+//! Injects bugs into the Lua scripts, and checks that the simulation finds them. CI runs the same
+//! seeds, so it would also catch such a bug in the library.
 
 use lock_sim::batch::Servers;
 use lock_sim::plan::Plan;
 use lock_sim::run::run_plan;
 use lock_sim::server::Patch;
 
-/// Most bugs are found by one of the first ten. Which one finds a bug changes with every request
-/// that the library adds.
+/// The number of seeds to try. Most bugs show within ten, but any change to the library's requests
+/// can shift that.
 const SEEDS: u64 = 1_000;
 
 const ENDED: &str = "has ended the hold of another claim";
@@ -25,7 +25,7 @@ fn sharing(plan: &Plan) -> bool {
     one_server(plan) && plan.sharing > 0
 }
 
-/// Skips the seeds before the one that last found a rare bug, because each takes a second.
+/// Like `sharing`, but starts at a seed that is known to find a rare bug, to save time.
 fn sharing_from<const SEED: u64>(plan: &Plan) -> bool {
     plan.seed >= SEED && sharing(plan)
 }

@@ -5,8 +5,8 @@ use lock_sim::plan::Plan;
 use lock_sim::run;
 use lock_sim::run::run_plan;
 
-/// A seed takes most of a second without optimization. `cargo xtask ci --only seeds` optimizes, and
-/// runs more.
+/// Multiplies the number of seeds. It is 1 by default, because an unoptimized seed takes about a
+/// second. `cargo xtask ci --only simulation` raises it.
 pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
     50
 } else {
@@ -36,7 +36,7 @@ fn no_seed_violates_any_invariant() {
 }
 
 #[test]
-fn partial_fault_loses_no_unaffected_lease() {
+fn partial_outage_does_not_affect_other_leases() {
     for servers in [1, 5] {
         let outcomes: Vec<_> = (0..SEEDS / 5)
             .map(|seed| run_plan(&Plan::partial(seed, servers), false))
@@ -46,7 +46,7 @@ fn partial_fault_loses_no_unaffected_lease() {
         }
         assert!(outcomes.iter().map(|outcome| outcome.tally.acquired).sum::<u64>() > SEEDS / 5);
     }
-    // The check can fail: the machine that is cut off does lose leases.
+    // As a control, verify that the machine that is cut off does lose leases.
     let loses = |seed| {
         let plan = Plan {
             spared: 0..1,

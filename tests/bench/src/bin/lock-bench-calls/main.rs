@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use self::protocol::{Call, Measurement, Plan};
 
 const JOB_KEYS: u64 = 300;
-/// More than a worker runs in one round at 20 ms.
+/// Enough jobs that the queue lasts for a whole round at a round-trip time of 20 ms.
 const JOBS_PER_KEY: u64 = 40;
 const WORKER_WARM_UP: Duration = Duration::from_millis(500);
 
@@ -69,8 +69,7 @@ async fn job(id: u64) -> Result<(), LockError> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // As a task: the future of `block_on` has a thread of its own, which every reply would have to
-    // wake.
+    // Spawn a task, because on the main thread every reply would cost an extra thread wake-up.
     tokio::spawn(run()).await?
 }
 
@@ -152,7 +151,7 @@ fn summarize(elapsed: Duration, results: impl Iterator<Item = Result<Duration, L
     }
 }
 
-/// A call is queued only while its key is busy.
+/// Fills the job queue. Each key is held meanwhile, because a call is queued only if its key is busy.
 async fn enqueue(locks: &LockManager) -> Result<()> {
     let mut keys = JoinSet::new();
     for id in 0..JOB_KEYS {
@@ -168,8 +167,7 @@ async fn enqueue(locks: &LockManager) -> Result<()> {
     Ok(keys.join_all().await.into_iter().collect::<Result<(), _>>()?)
 }
 
-/// Counts while the worker is in its steady state, as for the other calls: after a warm-up, and
-/// before the stop.
+/// Runs a job worker and measures its throughput, excluding its warm-up and shutdown.
 async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<Measurement> {
     let (mut completed, mut elapsed) = (0, Duration::ZERO);
     let stop = async {

@@ -10,9 +10,9 @@ pub(crate) struct Plan {
     pub(crate) url: String,
     pub(crate) namespace: String,
     pub(crate) call: Call,
-    /// How many tasks call, each again when its call has ended. For a worker, its concurrency.
+    /// The number of tasks that call in a loop. For `Call::Job`, the job worker's concurrency.
     pub(crate) tasks: u32,
-    /// For how long they start calls.
+    /// How long the tasks keep starting new calls.
     pub(crate) time: Duration,
 }
 
@@ -25,7 +25,7 @@ pub(crate) enum Call {
     OneKey,
     /// All callers want one of 30 permits.
     Permits,
-    /// Each caller reads its own key.
+    /// Each caller takes a shared lock on its own key.
     Shared,
     /// As `OwnKey`, with `on_conflict = "skip"`.
     Skip,
@@ -44,11 +44,11 @@ pub(crate) enum Call {
 /// The output of one worker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Measurement {
-    /// Calls that succeeded, up to the end of the last one.
+    /// The number of successful calls.
     pub(crate) completed: u64,
-    /// From the start of the first call to the end of the last one.
+    /// The time from the start of the first call to the end of the last.
     pub(crate) elapsed: Duration,
-    /// Of the calls that succeeded.
+    /// The 99th percentile latency of the successful calls.
     pub(crate) p99: Option<Duration>,
     pub(crate) failed: u64,
     /// The error of one failed call.

@@ -86,7 +86,7 @@ pub(super) fn run(bench: &Bench, scenario: Scenario, url: &str, tasks: usize, ke
             ADVISORY => session.with_advisory_lock(id).await,
             _ => session.with_lease(&locks, id).await,
         };
-        // A variant that cannot make a single call fails here, and not in a busy loop.
+        // Try one call first, so that a broken variant fails here instead of spinning in the loop.
         runtime.block_on(within(LIMIT, cycle(&sessions[0], 0)))??;
         let began = Instant::now();
         let tasks = sessions.iter().zip((0..keys).cycle());

@@ -52,7 +52,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let times = bench.steps(bench.size(500, 100), 6);
     once(bench, handoff, LIMIT, async || next_holder(&url, times).await)?;
 
-    // Nothing else must write from here on.
+    // The next scenarios count writes, so autovacuum must not add any.
     server.set("autovacuum", "off");
     server.set("track_functions", "pl");
     let waiting = scenario("waiters", "100 waiters in 20 managers").figures(&[("writes", "")]);
@@ -74,12 +74,12 @@ fn runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// These scenarios have no process that could be killed, so a call that hangs is cancelled.
+/// Fails if `work` hangs. These scenarios run in the driver, so there is no worker to kill.
 async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     timeout(limit, work).await.context("did not finish in time")
 }
 
-/// Measures a scenario that has one round of the library alone.
+/// Runs a scenario for one round, with this library as the only variant.
 fn once(
     bench: &Bench,
     mut scenario: Scenario,
@@ -89,7 +89,7 @@ fn once(
     if !bench.wants(&scenario.name) {
         return Ok(());
     }
-    // Its one round can take minutes.
+    // Log the start, because the round can take minutes.
     bench.log(&format!("{}: {}", scenario.name, scenario.description));
     bench.rounds(&mut scenario, 1, &[OURS], |_| {
         runtime()?.block_on(within(limit, work()))?
@@ -104,7 +104,7 @@ async fn until_waiting(locks: &LockManager, key: &str, count: u64) -> Result<()>
     Ok(())
 }
 
-/// Two managers share nothing but the server, as two processes do.
+/// Measures the time from a release to the next holder. Two managers stand in for two processes.
 async fn next_holder(url: &str, times: u32) -> Result<Measured> {
     const KEY: &str = "handoff";
     let (locks, other) = (LockManager::connect(url).await?, LockManager::connect(url).await?);
@@ -135,7 +135,7 @@ async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
             waiting.spawn(async move { manager.lock(KEY).wait(long).acquire().await });
         }
     }
-    // Only a transaction that writes, or locks a scenario, gets an id.
+    // Only a transaction that writes or locks a row gets an id, so the ids count the writes.
     let next_id = || {
         server
             .sql("SELECT pg_snapshot_xmax(pg_current_snapshot())")
@@ -147,7 +147,7 @@ async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
         sleep(Duration::from_secs(10)).await;
         anyhow::Ok(next_id()? - before)
     };
-    // If a waiter fails, there are never a hundred, and its error says more than a timeout.
+    // Report a waiter's error at once. Otherwise `count` would wait until the timeout.
     let writes = tokio::select! {
         writes = count => writes?,
         Some(ended) = waiting.join_next() => {
@@ -162,8 +162,7 @@ async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
 async fn renewals(server: &PostgresServer, url: &str, time: Duration) -> Result<Measured> {
     let locks = LockManager::connect(url).await?;
     let guards = try_join_all((0..1_000).map(async |id| {
-        // Spread over the renewal period, which is the worst case for batches, whatever the
-        // round-trip time is.
+        // Spread the leases over the renewal period, which is the worst case for batching.
         sleep(Duration::from_millis(10) * id).await;
         locks
             .lock(format!("order:{id}"))
@@ -188,7 +187,7 @@ async fn renewals(server: &PostgresServer, url: &str, time: Duration) -> Result<
     let lost = guards.iter().filter(|guard| !guard.lease().is_held()).count();
     ensure!(lost == 0, "{lost} leases were lost");
     let mut measured = Measured::of(&[("statements", (after.0 - before.0) / seconds)]);
-    // In a shorter time the whole pages after the checkpoint would weigh too much.
+    // A shorter run would overstate the WAL volume, because of full-page writes after the checkpoint.
     if time == CHECKPOINT_PERIOD {
         let log = (after.1 - before.1) / seconds * 86_400.0 / 1e9;
         measured.figures.push(("log", log));

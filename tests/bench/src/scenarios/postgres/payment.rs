@@ -1,5 +1,5 @@
-//! Row `postgres-payment`: what it costs to book a payment once, with sqlx and a server that is
-//! 20 ms away.
+//! Scenario `postgres-payment`: the cost of an idempotent payment with sqlx, at a round-trip time
+//! of 20 ms.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ pub(super) fn run(bench: &Bench, scenario: Scenario, server: &PostgresServer) ->
         .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.");
     server.sql(TABLES);
     let (proxy, runtime, last_id) = (Proxy::with_rtt(server.port(), RTT), runtime()?, Cell::new(0));
-    // Enough open connections that no payment waits for one that is on its way back to the pool.
+    // sqlx returns connections to the pool in the background. With three, no payment waits for that.
     let options = PgPoolOptions::new().min_connections(3).max_connections(3);
     let pool = runtime.block_on(options.test_before_acquire(false).connect(&url(server, Some(&proxy))))?;
     let locks = runtime.block_on(LockManager::builder().sqlx_pool(&pool).connect())?;
@@ -52,7 +52,7 @@ pub(super) fn run(bench: &Bench, scenario: Scenario, server: &PostgresServer) ->
                 let mut connection = pool.acquire().await?;
                 let round_trip = mean_ms(async || Ok(connection.execute("SELECT 1").await?)).await?;
                 drop(connection);
-                // Each connection prepares its statements once.
+                // Warm up, so that each connection has prepared its statements.
                 mean_ms(&pay).await?;
                 let time = mean_ms(&pay).await?;
                 Ok(Measured::of(&[("time", time), ("round trips", time / round_trip)]))

@@ -32,7 +32,7 @@ fn server_with(key: &[u8], value: &[u8]) -> Server {
     server
 }
 
-/// A lease on `k0`. Each has a higher fencing token than the one before.
+/// Returns a guard for `k0`. Each call returns a higher fencing token.
 async fn guard() -> LockGuard {
     LockManager::in_memory().lock("k0").acquire().await.unwrap()
 }

@@ -7,11 +7,11 @@ use lock_sim::observer::{Mode, Observer};
 use super::{guard, ms, server_with};
 
 const LOCK: &[u8] = b"lock:k0";
-/// Two attempts of one process.
+/// The claims of two attempts by the same process.
 const OLD: &[u8] = b"old m0";
 const NEW: &[u8] = b"new m0";
 
-/// A vote for a claim. `fence`: the value that the server has counted.
+/// Records a server's vote for a claim. `fence` is the server's fencing counter.
 fn vote(observer: &mut Observer, server: usize, claim: &[u8], fence: u64, at: Duration) {
     observer.voted(server, LOCK, claim, fence..fence + 1, at);
 }
@@ -40,17 +40,17 @@ fn late_grant_of_abandoned_claim(observer: &mut Observer, fence: u64) {
 }
 
 #[tokio::test]
-async fn abandoned_claim_is_not_matched_to_hold() {
+async fn checker_ignores_late_vote_for_abandoned_claim() {
     assert_eq!(
         violations(NEW, late_grant_of_abandoned_claim).await,
         Vec::<String>::new()
     );
-    // And the servers must have the claim of the hold.
+    // It is a violation if the servers store the abandoned claim instead.
     assert_eq!(violations(OLD, late_grant_of_abandoned_claim).await.len(), 1);
 }
 
 #[tokio::test]
-async fn hold_is_matched_to_claim_by_its_fence() {
+async fn checker_identifies_holders_claim_by_fencing_token() {
     for (claim, count) in [(NEW, 0), (OLD, 1)] {
         let violations = violations(claim, |observer, fence| {
             vote(observer, 0, NEW, fence - 2, ms(22));
@@ -79,7 +79,7 @@ async fn checker_rejects_fence_unknown_to_majority() {
         let servers =
             counters.map(|counter| server_with(b"lock:distributed-lock:fence", counter.to_string().as_bytes()));
         observer.check_fences(&servers.each_ref(), ms(41));
-        // Once for each hold.
+        // A second check must not report the same hold again.
         observer.check_fences(&servers.each_ref(), ms(43));
         assert_eq!(
             observer.violations.len(),

@@ -20,7 +20,7 @@ const THEIRS: &str = "theirs m1";
 /// One server, and the observer that sees its requests.
 struct World {
     server: Server,
-    /// The connection of the process, and that of another one.
+    /// The connections of the process under test and of a second process.
     sessions: [SessionId; 2],
     observer: Observer,
     now: Duration,
@@ -32,7 +32,7 @@ impl World {
     }
 
     fn with(version: Version) -> Self {
-        // Many years behind, so that new ids continue from the last one.
+        // Set the clock years back, so that `XADD *` continues from the id that a test has stored.
         let clock = ServerClock {
             faster: 0,
             ahead: -1_000_000_000_000_000,
@@ -68,31 +68,31 @@ impl World {
         self.send(&[&["EVAL", &library_script(name), &keys.to_string()], arguments].concat())
     }
 
-    /// The first command of an acquire.
+    /// Sends the `SET` of an acquire.
     fn take(&mut self, claim: &str) -> Reply {
         self.send(&["SET", LOCK, claim, "NX", "GET", "PX", "5000"])
     }
 
-    /// The second command of an acquire.
+    /// Sends the `XADD` that draws an acquire's fencing token.
     fn make_fence(&mut self) -> Reply {
         self.send(&xadd(FENCES, "*"))
     }
 
-    /// Both commands, of which the second one makes this fencing token.
+    /// Sends a complete acquire, which gets the fencing token `fence`.
     fn acquire(&mut self, claim: &str, fence: u64) {
         self.prepare_fence(fence);
         assert_eq!(self.take(claim), Reply::Nil);
         self.make_fence();
     }
 
-    /// The other process makes the fencing token before this one.
+    /// Advances the stream over the second connection, so that the next token is `fence`.
     fn prepare_fence(&mut self, fence: u64) {
         let last = fence - 1;
         let id = format!("{}-{}", last / 1_000, last % 1_000);
         assert_eq!(self.send_over(self.sessions[1], &xadd(FENCES, &id)), Reply::bulk(id));
     }
 
-    /// The process of a machine believes to hold the lock.
+    /// Tells the observer that `machine` holds the lock, and runs the checks.
     fn hold(&mut self, machine: usize, guard: &LockGuard) -> usize {
         let id = self
             .observer
@@ -107,8 +107,8 @@ fn xadd<'a>(stream: &'a str, id: &'a str) -> [&'a str; 8] {
     ["XADD", stream, "MAXLEN", "~", "1", id, "f", ""]
 }
 
-/// A lease and its fencing token, which the tests let the simulated server make. The ids around it
-/// have the same time.
+/// Returns a lease and its fencing token. Tokens near a millisecond boundary are skipped, so that
+/// tests can use the neighbouring stream ids.
 async fn lease() -> (LockGuard, u64) {
     loop {
         let guard = guard().await;
@@ -138,12 +138,12 @@ async fn refused_set_does_not_count_as_grant() {
 }
 
 #[tokio::test]
-async fn fence_comes_from_next_xadd_on_same_connection() {
+async fn checker_takes_fence_from_next_xadd_on_same_connection() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.prepare_fence(fence);
     world.take(MINE);
-    // The rest of its pipeline.
+    // Other commands of the pipeline may come before the `XADD`.
     world.send(&["PTTL", LOCK]);
     world.make_fence();
     world.hold(0, &guard);
@@ -173,7 +173,7 @@ async fn fence_comes_from_next_xadd_on_same_connection() {
 }
 
 #[tokio::test]
-async fn checker_rejects_hold_with_other_fence_than_granted() {
+async fn checker_rejects_fence_that_server_did_not_grant() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.acquire(MINE, fence + 1);
@@ -193,8 +193,7 @@ async fn checker_rejects_fence_from_overflowing_stream_id() {
     let mut world = World::new();
     world.send(&xadd(FENCES, &format!("{ms}-{}", number - 1)));
     world.take(MINE);
-    // As one number, this would be the fencing token; but the id of the next millisecond would be
-    // the same.
+    // This id adds up to `fence`, but is invalid because it collides with the next millisecond's.
     assert_eq!(world.make_fence(), Reply::bulk(format!("{ms}-{number}")));
     world.hold(0, &guard);
     assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
@@ -212,7 +211,7 @@ async fn checker_rejects_fence_from_other_stream() {
 }
 
 #[tokio::test]
-async fn script_can_supply_fence_after_plain_set() {
+async fn checker_accepts_fence_from_script_after_plain_set() {
     for (script, arguments) in [
         ("acquire_without_queue", &[LOCK, FENCES, MINE, "5000", "1"][..]),
         ("next_fence", &[LOCK, FENCES, "1"]),
@@ -228,11 +227,11 @@ async fn script_can_supply_fence_after_plain_set() {
 }
 
 #[tokio::test]
-async fn hand_off_must_use_fence_from_its_grant() {
+async fn checker_rejects_hand_off_with_unreserved_fence() {
     for (count, violations) in [("2", &[][..]), ("1", &[NOT_GRANTED, NOT_STORED, NOT_COUNTED])] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
-        // The first hold has the fencing token before this one.
+        // The grant starts at `fence - 1`, so it covers `fence` only if it reserves two tokens.
         world.prepare_fence(fence - 1);
         world.send_script("acquire_without_queue", 2, &[LOCK, FENCES, MINE, "5000", count]);
         world.hold(0, &guard);
@@ -246,7 +245,7 @@ async fn checker_finds_two_holders_from_plain_commands() {
     let mut world = World::new();
     world.acquire(MINE, low);
     world.hold(0, &first);
-    // The server has released the lock, and the process still believes to hold it.
+    // The server releases the lock, but the process still believes that it holds it.
     assert_eq!(world.send(&["DELIFEQ", LOCK, MINE]), Reply::Int(1));
     world.acquire(THEIRS, high);
     world
@@ -271,7 +270,7 @@ async fn checker_finds_decreasing_fence_from_plain_commands() {
 }
 
 #[tokio::test]
-async fn checker_rejects_hold_of_released_claim() {
+async fn checker_rejects_holder_whose_lock_was_released() {
     let delifeq: &[&str] = &["DELIFEQ", LOCK, MINE];
     let delex: &[&str] = &["DELEX", LOCK, "IFEQ", MINE];
     for (version, delete, is_released) in [
@@ -391,7 +390,7 @@ fn unknown_commands_and_lua_errors_are_violations() {
 }
 
 #[tokio::test]
-async fn release_ends_claim_even_if_it_deletes_nothing() {
+async fn checker_counts_release_that_deletes_no_key() {
     let (guard, fence) = lease().await;
     // The release overtakes the acquire.
     let mut world = World::new();
@@ -400,7 +399,7 @@ async fn release_ends_claim_even_if_it_deletes_nothing() {
     world.hold(0, &guard);
     assert_violations(&world.observer, &[NOT_GRANTED, NOT_STORED]);
 
-    // The lock stays taken for a while.
+    // The release keeps the key for another second, as with `hold_at_least`.
     let mut world = World::new();
     world.acquire(MINE, fence);
     world.send_script("release_without_queue", 1, &[LOCK, MINE, "1000", ""]);

@@ -38,7 +38,7 @@ impl World {
         self.server.execute(self.session, &command, NOW);
     }
 
-    /// The server has granted these locks, and the process of the machine has got the lease.
+    /// Tells the observer that the server granted `locks`, and that `machine` got the lease.
     fn hold(&mut self, machine: usize, guard: &LockGuard, mode: Mode, locks: &[&str]) -> HoldId {
         let fence = guard.fence().get();
         let claim = format!("token{machine} m{machine}");
@@ -59,8 +59,7 @@ impl World {
         self.send(&["PEXPIRE", HOLDERS, "5000"]);
     }
 
-    /// Lets claims with these modes hold the lock, one after the other, and compares them with the
-    /// server.
+    /// Adds one holder for each mode, in order, and runs the observer's check.
     async fn share(modes: &[Mode]) -> Self {
         let mut world = Self::new();
         for (machine, mode) in modes.iter().enumerate() {
@@ -95,7 +94,7 @@ async fn checker_allows_compatible_holders() {
     for modes in [
         &[Mode::Shared; 5][..],
         &[Mode::Permits(2), Mode::Permits(2)],
-        // The last one allows more holders than the others.
+        // The third holder fits, because its own limit is 3.
         &[Mode::Permits(2), Mode::Permits(2), Mode::Permits(3)],
     ] {
         let world = World::share(modes).await;
@@ -136,10 +135,10 @@ async fn checker_rejects_conflicting_holders() {
 }
 
 #[tokio::test]
-async fn checker_orders_fences_only_between_conflicting_holds() {
+async fn checker_requires_increasing_fences_only_for_conflicting_holders() {
     let (first, second, third) = (guard().await, guard().await, guard().await);
     let mut world = World::new();
-    // Two that share the lock may have their fencing tokens in any order.
+    // Shared holders may get their fencing tokens in any order.
     for (machine, guard) in [(0, &third), (1, &first)] {
         let id = world.hold(machine, guard, Mode::Shared, &[LOCK]);
         world.observer.ended(id, || NOW);
@@ -221,7 +220,7 @@ fn checker_rejects_leftover_or_non_expiring_holder_set() {
     world.observer.check_ttls(&[&world.server], second, NOW);
     assert_violations(&world.observer, &["holders:{0}:k0` on s1 lives for None"]);
 
-    // The lock is left, and its holders belong to it.
+    // A leftover lock and its holder set count as one violation.
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
     world.observer.check_leftovers(&[&world.server], Duration::ZERO, NOW);

@@ -11,8 +11,7 @@ use crate::seeds::SCALE;
 
 const LOCK: &[u8] = b"lock:k0";
 const CLAIM: &[u8] = b"token m0";
-/// The time at which the shutdown begins, and the time at which a request arrives after the last
-/// release of the shutdown.
+/// The shutdown starts at `BEGAN`. A delayed acquire reaches the server at `ARRIVED`.
 const BEGAN: Duration = Duration::from_secs(10);
 const ARRIVED: Duration = Duration::from_millis(11_700);
 /// The time of the check for leftover locks.
@@ -34,7 +33,7 @@ const VIOLATION: (u64, usize) = (0, 1);
 const LAST_RELEASE: Duration = Duration::from_millis(11_510);
 
 #[test]
-fn only_grant_after_last_release_of_shutdown_may_remain() {
+fn checker_allows_leftover_lock_only_if_granted_after_shutdown() {
     // The machine that shuts down, the server and time of its last release, and the time of the grant.
     for (machine, release, granted, expected) in [
         (Some(0), Some((0, LAST_RELEASE)), ARRIVED, ALLOWED),
@@ -102,7 +101,7 @@ fn shutdown_releases_locks_of_delayed_requests() {
         unavailable += outcome.tally.unavailable;
         given_up += outcome.tally.abandoned;
     }
-    // Otherwise there was nothing to release.
+    // The test proves nothing unless some acquires timed out or were cancelled.
     assert!(
         unavailable > 4 * SCALE && given_up > 4 * SCALE,
         "{unavailable} {given_up}"
