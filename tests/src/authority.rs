@@ -31,7 +31,7 @@ impl Authority {
     pub fn new() -> Authority {
         let mut authority = CertificateParams::new(Vec::new()).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // The name must differ from that of its certificates, or they would look self-signed.
+        // The authority needs a name of its own, or the certificates that it issues would look self-signed.
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let name = format!("authority {}", COUNT.fetch_add(1, Ordering::Relaxed));
         authority.distinguished_name.push(DnType::CommonName, name);

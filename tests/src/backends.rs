@@ -73,7 +73,7 @@ impl Fixture {
         }
     }
 
-    /// A fixture on servers of its own, which are a round trip of `rtt` away.
+    /// A fixture on its own servers, with a round-trip time of `rtt`.
     pub async fn remote(topology: Topology, rtt: Duration) -> Fixture {
         let remote = Remote::start(topology, rtt);
         Fixture::new(topology.name(), remote.url(), Servers::Remote(remote)).await
@@ -97,7 +97,7 @@ impl Fixture {
         Fixture::on_database("postgres", TestDatabase::new()).await
     }
 
-    /// The same behind PgBouncer in transaction mode, without a direct address for notifications.
+    /// A fixture on PostgreSQL behind PgBouncer in transaction mode, without a `notifications_url`.
     pub async fn pgbouncer() -> Fixture {
         Fixture::on_database("pgbouncer", TestDatabase::pooled()).await
     }
@@ -158,7 +158,7 @@ async fn on_each_backend<'a>(test: &dyn Fn(Fixture) -> LocalBoxFuture<'a, ()>) {
     }
 }
 
-/// Runs `test` on each [`Topology`], with the servers a round trip of `rtt` away.
+/// Runs `test` on each [`Topology`], with a round-trip time of `rtt`.
 pub async fn each_topology(rtt: Duration, test: impl AsyncFn(Fixture)) {
     for topology in Topology::ALL {
         let _name = NamedInPanics(topology.name());

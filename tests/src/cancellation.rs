@@ -1,4 +1,4 @@
-//! Drops a call at each of its await points, as a server does whose client hangs up.
+//! Drops a call at each of its await points, as a server does when its client hangs up.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -6,19 +6,18 @@ use std::task::Poll;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
-/// A call that is suspended more often is assumed never to end.
+/// A call that is suspended more often than this is assumed to run forever.
 const MAX_AWAITS: usize = 200;
 
-/// When a future is dropped. Only awaits that suspend it count, from 1; it cannot be dropped at the
-/// others.
+/// The point at which a future is dropped. Only awaits that return `Pending` count, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropPoint {
     /// Before its first poll.
     Unpolled,
-    /// As soon as it is suspended for the n-th time: its request is in flight.
+    /// Right after it is suspended for the n-th time, while its request is in flight.
     Suspended(usize),
-    /// When it is woken after that, in place of the next poll: the reply has arrived, and nobody
-    /// reads it.
+    /// When it is woken after its n-th suspension. The reply has arrived, but the future is not
+    /// polled again to read it.
     Woken(usize),
 }
 
@@ -30,7 +29,7 @@ impl DropPoint {
     }
 }
 
-/// Runs `future` up to `point` and drops it there. Returns its output if it has ended before.
+/// Runs `future` up to `point`, and drops it there. Returns its output if it completes earlier.
 pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut polls = 0;
@@ -48,9 +47,8 @@ pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output
     FuturesUnordered::from_iter([counted]).next().await.flatten()
 }
 
-/// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output
-/// of the first call that ends before its point. Each point is printed, so the output of a failed
-/// test names it.
+/// For each [`DropPoint`], makes a new call, drops it at that point, and awaits `check`. Returns
+/// the output of the first call that completes. Each point is printed, to help with a failed test.
 pub async fn drop_at_each_await<F: Future>(mut call: impl FnMut() -> F, mut check: impl AsyncFnMut()) -> F::Output {
     for point in DropPoint::all().take(1 + 2 * MAX_AWAITS) {
         println!("dropping the call at {point:?}");

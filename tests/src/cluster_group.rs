@@ -38,7 +38,7 @@ impl ClusterGroup {
         ClusterGroup::assembled(MASTERS * 2, false)
     }
 
-    /// Three masters, each behind a proxy to which the cluster sends its clients.
+    /// Three masters, each behind a proxy. The cluster redirects its clients to the proxies.
     pub fn behind_proxies() -> ClusterGroup {
         ClusterGroup::assembled(MASTERS, true)
     }
@@ -77,7 +77,7 @@ impl ClusterGroup {
         self.url_with("", "")
     }
 
-    /// The URL with `user:password@` and what follows the last port.
+    /// The URL with `credentials` (`user:password@`) before the hosts, and `rest` after them.
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         let ports: Vec<_> = if self.proxies.is_empty() {
             self.nodes.iter().map(RedisServer::port).collect()
@@ -181,7 +181,7 @@ impl ClusterGroup {
         let id = self.id(replica);
         let mut requested: Option<Instant> = None;
         eventually_blocking("the replica is the master", CONVERGENCE_TIMEOUT, || {
-            // A replica silently times out after five seconds.
+            // A replica silently abandons a manual failover after five seconds, so request it again.
             if requested.is_none_or(|requested| requested.elapsed() > FAILOVER_RETRY) {
                 let _is_master_by_now = self.nodes[replica].try_cli(&["CLUSTER", "FAILOVER"]);
                 requested = Some(Instant::now());
@@ -294,7 +294,7 @@ impl ClusterGroup {
     }
 }
 
-/// Whether `first-last` or `slot`, as CLUSTER NODES writes it, has this slot.
+/// Whether a slot range from `CLUSTER NODES` (`first-last` or `slot`) contains this slot.
 fn covers(range: &str, slot: u16) -> bool {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     // A migrating slot is written as `[slot->-node]`, which does not parse.

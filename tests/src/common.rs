@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use crate::{eventually, within};
 
-/// A generous bound that is still below the default wait (10 s) and the default ttl (30 s). A test
-/// with this bound cannot pass merely because one of them ran out.
+/// A generous timeout that is below the default wait (10 s) and the default ttl (30 s). A test that
+/// uses it cannot pass merely because a wait or a lease has run out.
 pub const BELOW_DEFAULT_WAIT: Duration = Duration::from_secs(8);
 /// A ttl, wait or grace period that outlasts every test.
 pub const LONG: Duration = Duration::from_secs(600);

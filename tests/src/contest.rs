@@ -36,7 +36,7 @@ pub async fn contend(locks: LockManager, log: &Path) {
                 fastrand::u128(..50_000)
             };
         loop {
-            // Read the time first, so that a pause in between makes the interval shorter.
+            // Read the time first. A pause between the two reads then only shortens the logged lease.
             let (time, remaining) = (now(), guard.lease().remaining());
             if remaining.is_zero() {
                 return;
@@ -105,7 +105,7 @@ pub fn check(log: &str) -> Result<usize, String> {
             });
             holds.len() - 1
         });
-        // A hold that is released in its first line has still held the lock for an instant.
+        // Even a hold that is released at once must have a length, or its overlaps would be missed.
         holds[index].until = (until * 1_000).max(holds[index].granted + 1);
         if time == until {
             open.remove(&(words[0], fence));

@@ -25,10 +25,10 @@ pub fn programs() -> PathBuf {
     folder.expect("ETCD_BIN is not set; run `cargo xtask etcd`").into()
 }
 
-/// The members end when it is dropped. Its methods panic if a member does not do what they ask.
+/// An etcd cluster, which is killed when dropped. Its methods panic if they fail.
 #[derive(Debug)]
 pub struct EtcdCluster {
-    // Declared before the folder, so that they end before it is deleted.
+    // Declared before the folder, so that the members are killed before it is deleted.
     members: Vec<Member>,
     folder: TempDir,
     program: PathBuf,
@@ -42,7 +42,7 @@ struct Member {
     process: Option<Owned>,
     client_port: u16,
     peer_port: u16,
-    /// Where the other members reach it.
+    /// The port at which the other members reach this one.
     relay_port: u16,
 }
 
@@ -192,8 +192,8 @@ pub fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Relays connections to `peer_port`, unless the member at either end is `isolated`. A member names
-/// its own relay in the header of each request. Returns the relay's port.
+/// Starts a relay to `peer_port`, and returns its port. It drops a connection if the member at
+/// either end is `isolated`. The sending member is recognized by its URL in the request header.
 fn relay(peer_port: u16, isolated: &Arc<AtomicU16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (own_port, isolated) = (listener.local_addr().unwrap().port(), Arc::clone(isolated));

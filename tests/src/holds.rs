@@ -24,7 +24,7 @@ pub struct Hold {
 pub struct Violations {
     /// The times during which the lock had too many holders.
     pub overlaps: Vec<Range<u64>>,
-    /// Holds whose fencing token is not above one that was granted before they were requested.
+    /// Holds whose fencing token is not above all tokens that were granted before their request.
     pub decreased: Vec<Hold>,
     /// Holds with the fencing token of an earlier hold.
     pub repeated: Vec<Hold>,
@@ -62,8 +62,8 @@ impl Violations {
     }
 }
 
-/// For each interval that starts while `permits` others are open, returns the time that it shares
-/// with the longest of them.
+/// Finds each interval that starts while `permits` others are open. Returns its overlap with the
+/// one that ends last.
 pub fn overlaps(intervals: &mut [Range<u64>], permits: usize) -> Vec<Range<u64>> {
     intervals.sort_by_key(|interval| interval.start);
     let (mut open, mut found) = (Vec::new(), Vec::new());
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_is_one_holder_more_than_permits() {
+    fn overlap_is_reported_when_holders_exceed_permits() {
         assert_eq!(overlaps(&mut [10..20, 0..10, 15..15], 1), []);
         assert_eq!(overlaps(&mut [10..100, 60..70, 80..200], 1), [60..70, 80..100]);
         assert_eq!(overlaps(&mut [0..10, 2..5, 4..5, 10..12], 2).len(), 1);

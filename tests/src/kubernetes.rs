@@ -25,7 +25,7 @@ pub fn programs() -> PathBuf {
 /// An API server on a loopback port. It ends when it is dropped.
 #[derive(Debug)]
 pub struct ApiServer {
-    // Declared before the folder, so that they end before it is deleted.
+    // Declared before the folder, so that both servers are killed before it is deleted.
     server: Option<Owned>,
     etcd: Option<Owned>,
     folder: TempDir,
@@ -103,8 +103,8 @@ impl ApiServer {
         }
     }
 
-    /// Stops both servers, copies the folder `from` of etcd's data over `to`, and starts them. The
-    /// live data is in `etcd`.
+    /// Stops both servers, replaces the data folder `to` with a copy of `from`, and restarts them.
+    /// etcd runs on the folder `etcd`.
     pub fn copy_etcd_data(&mut self, from: &str, to: &str) {
         (self.server, self.etcd) = (None, None);
         if self.path(to).exists() {

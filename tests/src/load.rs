@@ -1,6 +1,6 @@
 //! Open-loop load: calls arrive at a fixed rate, whether or not earlier ones have ended.
 //!
-//! Callers in a loop slow down with the lock, so they never show what a backlog does.
+//! Callers in a closed loop slow down when the lock does, so they never build up a backlog.
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use tokio::time::{Instant, sleep_until};
 pub struct Completed<T> {
     /// What it returned.
     pub output: T,
-    /// From its scheduled arrival to its end, so that a late start hides no delay (coordinated
-    /// omission).
+    /// The time from the call's scheduled start to its end. This avoids coordinated omission.
     pub latency: Duration,
 }
 

@@ -3,8 +3,10 @@
 use crate::cluster_group::{CONVERGENCE_TIMEOUT, ClusterGroup};
 use crate::{RedisServer, eventually_blocking};
 
-/// A slot migration in progress. Until it is finished, the old node replies with ASK for a key that
-/// has moved, and with TRYAGAIN if only some keys of a request have. Dropping it leaves it open.
+/// A slot migration in progress. Dropping this value does not finish it.
+///
+/// The old node replies with ASK for a key that has moved, and with TRYAGAIN if only some keys of a
+/// request have moved.
 #[derive(Debug)]
 pub struct Migration<'a> {
     cluster: &'a ClusterGroup,

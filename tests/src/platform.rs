@@ -19,7 +19,7 @@ pub fn threads(process: u32) -> usize {
     threads::count(process)
 }
 
-/// Whether a process that got a SIGSTOP has stopped, with every thread.
+/// Whether all threads of a process have stopped after a SIGSTOP.
 pub fn is_paused(process: u32) -> bool {
     threads::stopped(process)
 }
@@ -38,7 +38,7 @@ mod threads {
 
     pub(super) fn stopped(process: u32) -> bool {
         of(process).all(|thread| {
-            // "pid (name) state …"; a thread that ended meanwhile is paused too.
+            // The format is "pid (name) state …". A thread that has exited counts as stopped.
             read_to_string(thread.path().join("stat")).map_or(true, |stat| {
                 stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
             })

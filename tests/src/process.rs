@@ -40,12 +40,12 @@ impl Owned {
         &mut self.0
     }
 
-    /// SIGSTOP: the process is paused, its sockets stay open.
+    /// Pauses the process with SIGSTOP. Its sockets stay open.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
@@ -55,7 +55,7 @@ impl Owned {
         self.signal(Signal::TERM);
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Kills the process, and waits until it is gone.
     pub fn kill(&mut self) {
         // An error means that it has exited already.
         let _ = self.0.kill();
@@ -85,7 +85,7 @@ pub struct Piped {
     process: Owned,
     /// What it has written so far.
     written: Arc<Mutex<Vec<String>>>,
-    /// Ends with the process's output.
+    /// The thread that reads the process's output, until that ends.
     reader: JoinHandle<()>,
     /// The number of lines that [`Piped::line`] has returned.
     given: usize,
@@ -172,8 +172,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     };
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL", "--"]).arg(program);
-    // It gets its own process group, because the kernel resumes the stopped processes of an
-    // orphaned group.
+    // Use a separate process group, because the kernel resumes the stopped processes of an orphaned group.
     command.process_group(0);
     command
 }

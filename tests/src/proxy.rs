@@ -26,7 +26,7 @@ pub struct Proxy {
 /// The state that all connections share.
 #[derive(Debug)]
 struct Shared {
-    /// Where new connections lead.
+    /// The address to which new connections are forwarded.
     upstream: Mutex<SocketAddr>,
     rules: Mutex<Rules>,
     /// Wakes the connections that are frozen or held back.
@@ -44,7 +44,7 @@ struct Shared {
     requests: Mutex<RequestLog>,
 }
 
-/// What the clients sent, read by read.
+/// The bytes that the clients sent, with one entry for each read.
 #[derive(Debug, Default)]
 struct RequestLog {
     reads: Vec<Vec<u8>>,
@@ -52,7 +52,7 @@ struct RequestLog {
 }
 
 impl RequestLog {
-    /// A long chaos run or a benchmark must not fill the memory.
+    /// Recording stops here, so that a long chaos run or benchmark does not run out of memory.
     const MAX_BYTES: usize = 64 << 20;
 
     fn record(&mut self, request: &[u8]) {
@@ -70,7 +70,7 @@ impl RequestLog {
 #[derive(Debug, Default)]
 struct Rules {
     rtt: Duration,
-    /// For replies, on top of `rtt`.
+    /// The delay of replies, in addition to `rtt`.
     delay: Duration,
     /// Texts in replies, each with its replacement.
     rewrites: Vec<(String, String)>,
@@ -128,8 +128,7 @@ impl Proxy {
         }
     }
 
-    /// Starts a proxy that puts a port of 127.0.0.1 a round trip of `rtt` away; see
-    /// [`Proxy::set_rtt`].
+    /// Starts a proxy for a port of 127.0.0.1, with this round-trip time; see [`Proxy::set_rtt`].
     pub fn with_rtt(port: u16, rtt: Duration) -> Proxy {
         let proxy = Proxy::to_port(port);
         proxy.set_rtt(rtt);
@@ -216,8 +215,8 @@ impl Proxy {
         self.shared.lost.load(Ordering::SeqCst)
     }
 
-    /// Waits until `count` replies were thrown away. If the server is slow, a client retries on
-    /// another connection, and may finish before the proxy has seen the first reply.
+    /// Waits until exactly `count` replies have been dropped. The wait is needed because a client
+    /// may succeed on another connection before a slow server has sent the first reply.
     pub async fn assert_lost_replies(&self, count: usize) {
         let are_lost = async || self.lost_replies() >= count;
         crate::eventually("the replies are lost", Duration::from_secs(20), are_lost).await;
@@ -284,7 +283,7 @@ impl Proxy {
         self.lead_to_port(server.port());
     }
 
-    /// The same for any server on this machine.
+    /// Sends new connections to this port of 127.0.0.1.
     pub fn lead_to_port(&self, port: u16) {
         *self.shared.upstream.lock().unwrap() = address_of(port);
     }

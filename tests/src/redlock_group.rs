@@ -40,7 +40,7 @@ impl RedlockGroup {
         format!("redlock://{}", addresses.join(","))
     }
 
-    /// `redis://127.0.0.1:<port>` of each.
+    /// The `redis://` URL of each server.
     pub fn urls(&self) -> Vec<String> {
         if self.proxies.is_empty() {
             return self.members.iter().map(RedisServer::url).collect();

@@ -65,7 +65,7 @@ pub enum Remote {
 }
 
 impl Remote {
-    /// Starts the servers. [`Proxy::set_rtt`] says what `rtt` does.
+    /// Starts the servers, with this round-trip time; see [`Proxy::set_rtt`].
     pub fn start(topology: Topology, rtt: Duration) -> Self {
         let postgres = |database: TestDatabase| Self::Postgres(Proxy::to_port(database.port()), database);
         let remote = match topology {

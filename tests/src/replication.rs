@@ -40,13 +40,12 @@ impl Replication {
         pair
     }
 
-    /// Waits until every replica has all that the master has.
+    /// Waits until every replica has caught up with the master.
     pub fn until_in_sync(&self) {
         for replica in &self.replicas {
             until_in_sync(replica);
         }
-        // Only a confirmed write proves that a new replica gets writes. The first one may take a
-        // second.
+        // A new replica may take a second to receive its first write, so wait for a confirmed one.
         let count = self.replicas.len().to_string();
         let write = ["PUBLISH", "harness", "in sync"];
         eventually_blocking("the replicas confirm a write", CONVERGENCE_TIMEOUT, || {

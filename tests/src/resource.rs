@@ -1,8 +1,8 @@
 //! Counters that check fencing tokens, on a Redis server of their own.
 //!
 //! A holder reads a counter, and writes it some time later. Both steps are rejected if the counter
-//! has seen a higher fencing token. Without the check on reads, the old holder's write could land
-//! between the new holder's two steps.
+//! has seen a higher fencing token. Reads are checked too, or an old holder could write between the
+//! new holder's read and write.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -38,7 +38,7 @@ pub struct SentinelSetup<'a> {
 }
 
 impl SentinelGroup {
-    /// One master, one replica, one sentinel: the fastest to agree.
+    /// Starts one master, one replica and one sentinel. This setup fails over fastest.
     pub fn start() -> SentinelGroup {
         SentinelGroup::start_with(SentinelSetup::default())
     }
@@ -109,7 +109,7 @@ impl SentinelGroup {
         self.url_with("", &format!("/{SERVICE}"))
     }
 
-    /// The URL with `user:password@` and what follows the last port.
+    /// The URL with `credentials` (`user:password@`) before the hosts, and `rest` after them.
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         let addresses: Vec<_> = self
             .sentinels
@@ -177,7 +177,7 @@ impl SentinelGroup {
 
     /// Restarts a killed master in its old role. The sentinels demote it only after about a minute.
     pub fn restart_as_stale_master(&mut self, number: usize) {
-        // They demote it after four of these periods.
+        // The sentinels demote a stale master after four publish periods.
         self.debug(&["PUBLISH-PERIOD", "15000"]);
         self.servers[number].restart();
     }
@@ -192,8 +192,8 @@ impl SentinelGroup {
 
     /// Shortens the sentinels' periods, so that a failover takes two seconds instead of ten.
     fn shorten_periods(&self) {
-        // A replica whose INFO is older than five PING periods is not promoted. While the master is
-        // down, sentinels request INFO once a second.
+        // Keep the PING period long enough. A replica is not promoted if its INFO is older than
+        // five such periods, and during an outage the sentinels request INFO only once a second.
         self.debug(&["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200", "PING-PERIOD", "500"]);
         self.debug(&["ASK-PERIOD", "100", "TILT-TRIGGER", "20000", "ELECTION-TIMEOUT", "2000"]);
     }

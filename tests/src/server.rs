@@ -78,7 +78,7 @@ impl RedisServer {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// The URL with `user:password@` and what follows the port, e.g. `("", "/2")`.
+    /// The URL with `credentials` (`user:password@`) before the host, and `rest` after the port.
     pub fn url_with(&self, credentials: &str, rest: &str) -> String {
         format!("redis://{credentials}127.0.0.1:{}{rest}", self.port)
     }
@@ -98,17 +98,17 @@ impl RedisServer {
         self.port
     }
 
-    /// SIGSTOP: the server hangs, its kernel still accepts connections.
+    /// Pauses the server with SIGSTOP. The kernel still accepts connections for it.
     pub fn pause(&self) {
         self.process.pause();
     }
 
-    /// SIGCONT.
+    /// Resumes the server with SIGCONT.
     pub fn resume(&self) {
         self.process.resume();
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Kills the server, and waits until the process is gone.
     pub fn kill(&mut self) {
         self.process.kill();
     }
@@ -142,7 +142,7 @@ impl RedisServer {
     /// array has one line for each element.
     pub fn cli(&self, command: &[&str]) -> String {
         let mut result = self.try_cli(command);
-        // A sentinel that changes a server's role closes the connections of its clients, ours too.
+        // Retry once, because a sentinel closes all client connections when it changes a server's role.
         let closed = ["reset by peer", "unexpected end of file", "Broken pipe"];
         if result
             .as_ref()
@@ -175,8 +175,7 @@ impl RedisServer {
         self.cli(&command);
     }
 
-    /// Whether it is Redis 6, which has no `SET` with both `NX` and `GET`: the library sends it
-    /// scripts.
+    /// Whether the server is Redis 6. It lacks `SET … NX GET`, so the library uses scripts instead.
     pub fn needs_scripts(&self) -> bool {
         self.cli(&["INFO", "server"]).contains("redis_version:6.")
     }
@@ -247,12 +246,12 @@ pub fn installed() -> Option<PathBuf> {
         .or_else(|| find_program("redis-server"))
 }
 
-/// Whether the server has refused `enable-debug-command`, which came with Redis 7. Asking for its
-/// version first would cost each test one more process.
+/// Set once the server has rejected `enable-debug-command`, which Redis 7 added. Running
+/// `redis-server --version` instead would cost each test an extra process.
 pub(crate) static IS_BEFORE_7: AtomicBool = AtomicBool::new(false);
 
-/// Reserves a free TCP port of 127.0.0.1 until this process ends. It is below the ephemeral range,
-/// where a client that reconnects to a dead server can connect to itself.
+/// Reserves a free TCP port of 127.0.0.1 until this process ends. The port is below the ephemeral
+/// range, so a client that reconnects to a dead server cannot connect to itself.
 pub fn unused_port() -> u16 {
     let (port, reservation) = reserved_port(Role::Server);
     std::mem::forget(reservation);
@@ -269,7 +268,7 @@ fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
     };
     let reserve = |port: u16| {
         let address = ("127.0.0.1", port);
-        // The reservation comes first: a probe of another test's port would take it for a moment.
+        // Reserve before probing, or the probe could briefly occupy another test's port.
         let reservation = UdpSocket::bind(address).ok()?;
         TcpListener::bind(address).is_ok().then_some(reservation)
     };
@@ -294,7 +293,7 @@ fn launch(folder: &Path, port: u16, config: &Config, until_restart: &Config) -> 
     command
         .arg(folder.join("redis.conf"))
         .current_dir(folder)
-        // Cargo sets it for the compiler. Redis has the same allocator.
+        // Cargo sets this variable for the compiler's jemalloc, and Redis would read it too.
         .env_remove("MALLOC_CONF")
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -33,8 +33,8 @@ pub struct Traced {
     pub spans: Vec<(&'static str, Fields)>,
 }
 
-/// The fields of a span or an event, as text. One that was recorded twice is there twice. Displayed
-/// as `name=value`, with a space behind each.
+/// The fields of a span or an event, as text. A field that was recorded twice appears twice. Each
+/// is displayed as `name=value`, followed by a space.
 #[derive(Clone, Debug, Default)]
 pub struct Fields(Vec<(&'static str, String)>);
 

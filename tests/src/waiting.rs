@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockManager};
 
-/// Stalls extend a deadline by at most this much, so that a test can fail on any machine.
+/// Stalls of the machine extend a deadline by at most this much, so that a hanging test still fails.
 const MAX_STALL: Duration = Duration::from_secs(20);
-/// The bound for what must happen at once. It allows for a busy machine.
+/// The timeout for something that should happen at once. It allows for a busy machine.
 pub const SOON: Duration = Duration::from_secs(2);
-/// The bound for what only has to happen eventually.
+/// The timeout for something that only has to happen eventually.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
@@ -42,8 +42,7 @@ pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl F
     }
 }
 
-/// Measures time without the stalls of a busy machine, for the time limits that the library
-/// promises on a real server.
+/// Measures time, excluding the stalls of a busy machine. Use it to check the library's time limits.
 #[derive(Debug)]
 pub struct Stopwatch {
     start: Instant,
@@ -59,24 +58,24 @@ impl Stopwatch {
         }
     }
 
-    /// The time since the start, less [`Stopwatch::stalled`]. Only for upper bounds.
+    /// The time since the start, minus [`Stopwatch::stalled`]. Use it only to check upper bounds.
     pub fn elapsed(&self) -> Duration {
         self.start.elapsed().saturating_sub(self.stalled())
     }
 
-    /// Grows with the time waited, because each check may cost a request.
+    /// The interval grows with the time waited, because each check may send a request.
     fn poll_interval(&self) -> Duration {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// The time that the machine has stalled. One thread's delays count three times: for the test,
-    /// the library and the server.
+    /// Estimates how long the machine has stalled. The measured delay is tripled, because the test,
+    /// the library and the server may each be delayed.
     pub fn stalled(&self) -> Duration {
         (3 * stood_still().saturating_sub(self.stalled_before)).min(MAX_STALL)
     }
 }
 
-/// The sum of a sleeping thread's late wake-ups since the first call.
+/// Returns the total time by which a background thread has overslept since the first call.
 fn stood_still() -> Duration {
     const SLEEP: Duration = Duration::from_millis(10);
     static MICROS: AtomicU64 = AtomicU64::new(0);
@@ -118,8 +117,8 @@ pub async fn until_renewed(lease: &Lease) {
     .await;
 }
 
-/// Polls `call` until `reached` has ended, and panics if `call` ends first. A timeout would have to
-/// guess how far the call gets.
+/// Polls `call` until `reached` completes, and panics if `call` completes first. Unlike a timeout,
+/// this stops the call at a known point.
 pub async fn poll_until(call: impl Future, reached: impl Future<Output = ()>) {
     tokio::select! {
         biased;

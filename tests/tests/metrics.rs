@@ -23,8 +23,7 @@ fn locks() -> LockManager {
     LockManager::in_memory()
 }
 
-/// The value of this metric with these labels, or 0. `labels`: as in Prometheus, such as
-/// `lock="a",outcome="lost"`.
+/// Returns the value of a metric, or 0. `labels` is in Prometheus syntax, as in `lock="a",outcome="lost"`.
 fn value(name: &str, labels: &str) -> f64 {
     let series = format!("distributed_lock_{name}{{{labels}}} ");
     let rendered = RECORDER.render();
@@ -39,7 +38,7 @@ async fn until(name: &str, labels: &str, expected: f64) {
     .await;
 }
 
-/// How many acquires of this lock had this outcome.
+/// Waits until `count` acquires of this lock have had this outcome.
 async fn until_acquired(lock: &str, outcome: &str, count: f64) {
     let labels = format!("lock=\"{lock}\",outcome=\"{outcome}\"");
     until("acquire_duration_seconds_count", &labels, count).await;

@@ -1,5 +1,5 @@
-//! The example `accounts`, a workspace of its own. It has the tests of the features for sqlx and
-//! the web frameworks.
+//! The example `accounts`, which is a separate workspace. It tests the features for sqlx and the
+//! web frameworks.
 
 use std::fs;
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::shell::Shell;
 
 const FOLDER: &str = "examples/accounts";
 
-/// Runs its tests.
+/// Runs the example's tests.
 ///
 /// # Errors
 /// When a server is missing, or a test fails.
@@ -19,10 +19,10 @@ pub(crate) fn test(shell: &Shell) -> Result<()> {
     with_database(shell, &mut cargo(shell, "test --locked --no-fail-fast"))
 }
 
-/// Checks its format and runs clippy.
+/// Checks the example's format, and runs clippy.
 ///
 /// # Errors
-/// When either has something to say.
+/// When either check fails.
 pub(crate) fn lint(shell: &Shell) -> Result<()> {
     shell.run(&mut cargo(shell, "fmt --check"))?;
     shell.run(&mut cargo(shell, "clippy --locked --all-targets -- -D warnings"))
@@ -46,7 +46,7 @@ pub(crate) fn test_with_old_sqlx(shell: &Shell) -> Result<()> {
     with_database(shell, cargo(shell, "test --no-fail-fast").current_dir(&copy))
 }
 
-/// `#[sqlx::test]` takes its server from the environment, and creates a database for each test.
+/// Runs `command` with a PostgreSQL server in `DATABASE_URL`, which `#[sqlx::test]` needs.
 fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
     packages::missing(
         shell,

@@ -19,13 +19,13 @@ const STORES: &str = "store";
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
-    /// Use this server in place of the installed one; may be repeated
+    /// Use this server instead of the installed one; may be repeated
     ///
-    /// The scenarios `own-keys` and `postgres` run on each server of their kind, all others on the first
-    /// Redis or Valkey.
+    /// The scenarios `own-keys` and `postgres` run on each server of their kind. All others run on
+    /// the first Redis or Valkey.
     #[arg(long = "server", value_name = "NAME", value_parser = PossibleValuesParser::new(servers::names()))]
     servers: Vec<String>,
-    /// Measure only the scenarios whose name begins like this; BENCHMARKS.md lists them
+    /// Measure only the scenarios with this prefix; BENCHMARKS.md lists them
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
     /// Use fewer rounds and smaller numbers, to check that it runs
@@ -40,7 +40,7 @@ pub(crate) struct Flags {
     /// Count instructions with valgrind instead, and compare with the recorded counts
     #[arg(long, conflicts_with_all = ["servers", "only", "quick", "rtt", "baseline"])]
     instructions: bool,
-    /// Accept the instruction counts
+    /// Record the instruction counts as the new limits
     #[arg(long, requires = "instructions")]
     record: bool,
 }
@@ -117,8 +117,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     Ok(())
 }
 
-/// The values for the variable of this kind, one for each server. `None` stands for the system's
-/// server.
+/// Returns the paths of the servers of this kind. `None` stands for the system's server.
 fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Vec<Option<PathBuf>>> {
     let named = named.iter().filter(|server| server.kind == kind);
     let paths: Vec<_> = named.map(|server| Some(server.path.clone())).collect();
@@ -172,7 +171,7 @@ fn cargo(shell: &Shell, task: &str) -> Command {
     command
 }
 
-/// Where the workspace of the bench is built.
+/// The benchmark's target directory.
 fn built(shell: &Shell) -> PathBuf {
     shell.target().join("bench-build")
 }
@@ -195,7 +194,7 @@ fn stores(shell: &Shell, flags: &Flags) -> Result<()> {
             .env("KUBERNETES_BIN", kubernetes::provide(shell)?)
             .arg("--kubernetes");
     }
-    // SQLite has no network.
+    // Skip SQLite with `--rtt`, because it does not use the network.
     if flags.may_select("store-sqlite") && flags.rtt.is_none() {
         command.arg("--sqlite");
     }

@@ -1,5 +1,4 @@
-//! Which files a change touches, so that `cargo xtask ci` can skip slow steps that it cannot
-//! affect.
+//! Finds the changed files, so that `cargo xtask ci` can skip slow steps that they do not affect.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,8 +7,8 @@ use anyhow::{Context, Result};
 
 use crate::shell::Shell;
 
-/// The commit that the work tree is compared with: `CI_BASE`; else the last commit that passed with
-/// this target directory; else the point where unpushed commits begin; else the parent of `HEAD`.
+/// Returns the commit to compare the work tree with. In order of preference, that is `CI_BASE`, the
+/// last commit that passed, the merge base with upstream, or the parent of `HEAD`.
 pub(crate) fn base(shell: &Shell) -> String {
     let named = std::env::var("CI_BASE").ok().filter(|name| !name.is_empty());
     let passed = || commit(shell, &fs::read_to_string(last_passed(shell)).ok()?);
@@ -28,7 +27,7 @@ pub(crate) fn touches(shell: &Shell, base: &str, pathspecs: &[&str]) -> bool {
     git(shell, &[&["diff", "--quiet", base, "--"], pathspecs].concat()).is_none()
 }
 
-/// Makes `HEAD` the next [`base`], if the work tree is that commit.
+/// Records `HEAD` as the next [`base`], unless there are uncommitted changes.
 ///
 /// # Errors
 /// When the target directory cannot be written.

@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: everything that must hold before a change is merged.
+//! `cargo xtask ci`: all checks that must pass before a change is merged.
 
 use std::time::{Duration, Instant};
 use std::{fs, panic, thread};
@@ -10,16 +10,16 @@ use crate::{
     accounts, bench, changes, dependencies, etcd, instructions, kubernetes, packages, programs, readme, release, test,
 };
 
-/// The oldest toolchain that the packages promise to work with.
+/// The minimum supported Rust version.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
 
 /// Which steps are run.
 #[derive(clap::Args)]
 pub(crate) struct Flags {
-    /// The slow steps that rarely fail, too: before a release
+    /// Also run the slow steps that rarely fail, as before a release
     #[arg(long)]
     thorough: bool,
-    /// Only the steps whose name begins like this, such as `newest` or `publish`
+    /// Run only the steps with this prefix, such as `newest` or `publish`
     #[arg(long, value_name = "STEP", conflicts_with = "thorough")]
     only: Option<String>,
 }
@@ -35,7 +35,7 @@ enum When {
 
 type Step = (&'static str, When, fn(&Shell) -> Result<()>);
 
-/// The manifests of what `dependencies` builds.
+/// The manifests that the steps in [`dependencies`] build.
 const MANIFESTS: &[&str] = &["Cargo.toml", "lock-*/Cargo.toml", "tests/consumers/*/Cargo.toml"];
 
 /// The simulation, and the code that decides which requests Redis gets.
@@ -49,7 +49,7 @@ const SIMULATED: &[&str] = &[
     "lock-runtime/src/backend/release_retries.rs",
 ];
 
-/// The payment service, its clients, and the code under it.
+/// The payment service, its clients, and the library code that it uses.
 const PAYMENTS: &[&str] = &[
     "examples/accounts",
     "tests/chaos/src/payments.rs",
@@ -67,7 +67,7 @@ const KUBERNETES: &[&str] = &[
     "xtask/src/kubernetes.rs",
 ];
 
-/// The same for `lock-etcd`.
+/// `lock-etcd`, the code that it runs on, and its test cluster.
 const ETCD: &[&str] = &[
     "lock-etcd",
     "lock-runtime/src/store",
@@ -77,11 +77,11 @@ const ETCD: &[&str] = &[
     "xtask/src/etcd.rs",
 ];
 
-/// These build in directories of their own and depend on no timing, so they can use the processor
-/// while the tests wait.
+/// The steps that run alongside the tests. They have their own target directories, and do not
+/// depend on timing.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
-/// In the order in which they fail soonest.
+/// All steps. Those that fail fastest come first.
 const STEPS: &[Step] = &[
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
@@ -143,10 +143,10 @@ impl Flags {
     }
 }
 
-/// Runs these steps, also after one has failed, and says at the end how each went.
+/// Runs the selected steps, even after one fails, and prints a summary.
 ///
 /// # Errors
-/// When a step failed, or none has that name.
+/// When a step fails, or `--only` matches no step.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     let steps = flags.steps(shell)?;
     let (background, foreground): (Vec<_>, Vec<_>) = steps
@@ -205,7 +205,7 @@ fn format(shell: &Shell) -> Result<()> {
         .context("`cargo fmt --all` puts it right")
 }
 
-/// `--locked` here, once: a lock file that does not fit the manifests is a mistake too.
+/// Runs clippy. `--locked` also checks that Cargo.lock matches the manifests.
 fn clippy(shell: &Shell) -> Result<()> {
     let arguments = [
         "clippy",
@@ -226,7 +226,7 @@ fn clippy(shell: &Shell) -> Result<()> {
 /// Runs clippy and rustdoc for a package that the other steps leave out.
 ///
 /// # Errors
-/// When either has something to say.
+/// When either reports a warning.
 pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
     let mut clippy = shell.cargo(["clippy", "--package", package, "--all-targets"]);
     shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
@@ -234,7 +234,7 @@ pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// The tests have `rediss://` with the provider that they link; here it brings its own.
+/// Runs clippy with combinations of features that the tests do not build.
 fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
@@ -256,8 +256,7 @@ fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
     shell.run(command.args(["--features", features, "--", "-D", "warnings"]))
 }
 
-/// With `--examples` the dependencies have the features that they had for clippy, so they are not
-/// checked again.
+/// Runs rustdoc. `--examples` selects the same features as clippy did, so the dependencies are reused.
 fn documentation(shell: &Shell) -> Result<()> {
     let mut command = shell.cargo([
         "doc",
@@ -270,7 +269,7 @@ fn documentation(shell: &Shell) -> Result<()> {
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Nobody reads their documentation, but its links should hold.
+/// Checks the links in the documentation of the binaries.
 fn programs_documentation(shell: &Shell) -> Result<()> {
     etcd::provide_protoc(shell)?;
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
@@ -281,30 +280,30 @@ fn models(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(["test", "--package", "lock-models"]))
 }
 
-/// The program and not the tests, whose dependencies would double the time of the optimized build.
+/// Runs the simulation's binary. Its tests have dependencies that would double the build time.
 fn simulation(shell: &Shell) -> Result<()> {
     programs::simulation(shell, &["--seeds".into(), "300".into()])
 }
 
-/// Each test of the simulation with fifty times as many seeds.
+/// Runs the simulation's tests with fifty times as many seeds.
 fn simulation_tests(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
     let mut command = shell.cargo(["test", "--profile", "simulation", "--package", "lock-sim"]);
     shell.run(command.env("LOCK_SIM_THOROUGH", "1"))
 }
 
-/// Five times as many jobs as in the tests.
+/// Runs the soak test with five times as many jobs as its short run has.
 fn soak(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
     shell.run(&mut shell.cargo("run --package lock-chaos -- soak --calls 20000 --keys 500".split(' ')))
 }
 
-/// Where that toolchain is not installed, clippy (`incompatible_msrv`) and the tidy test (what the
-/// dependencies declare) are all there is.
+/// Builds with the minimum supported Rust version, if it is installed. Otherwise only clippy and
+/// the tidy tests check that version.
 fn oldest_toolchain(shell: &Shell) -> Result<()> {
     let rustup = |arguments: &[&str]| {
         let mut command = shell.command("rustup");
-        // Without it, asking would be installing.
+        // Otherwise rustup would install a missing toolchain.
         command
             .env("RUSTUP_AUTO_INSTALL", "0")
             .args(["run", OLDEST])
@@ -316,9 +315,9 @@ fn oldest_toolchain(shell: &Shell) -> Result<()> {
         return Ok(());
     }
     let mut command = rustup(&["cargo", "check", "--workspace"]);
-    // Another compiler's output in the same folder would only be thrown away by the next step.
+    // Use a separate target directory, so that the two compilers do not invalidate each other's output.
     command.env("CARGO_TARGET_DIR", shell.target().join("oldest"));
-    // What `cargo run` set for this toolchain's programs.
+    // These variables would select the current toolchain.
     for name in ["CARGO", "RUSTC", "RUSTDOC", "RUSTUP_TOOLCHAIN"] {
         command.env_remove(name);
     }

@@ -1,5 +1,4 @@
-//! The libraries and two consumers, with other versions of their dependencies than Cargo.lock has:
-//! what a new user gets, and the oldest that Cargo.toml allows.
+//! Checks the libraries with the newest and the oldest dependency versions that Cargo.toml allows.
 
 use std::fs;
 use std::path::Path;
@@ -9,21 +8,21 @@ use anyhow::{Context, Result};
 
 use crate::shell::Shell;
 
-/// What users build, and `tests/consumers`, which stands for the users.
+/// The libraries, and the crates in `tests/consumers` that use them as an application would.
 const MEMBERS: &str =
     r#"members = ["lock-macros", "lock-runtime", "tests/consumers/hostile-2021", "tests/consumers/hostile-2024"]"#;
 
 const FEATURES: &str = "lock-runtime/tls-ring,lock-runtime/postgres,lock-runtime/cron";
 
-/// What `cargo add lock-runtime` gives today.
+/// Checks the newest versions, which a new user gets.
 ///
 /// # Errors
-/// When clippy has something to say.
+/// When clippy reports a warning.
 pub(crate) fn newest(shell: &Shell) -> Result<()> {
     check(shell, "newest", FEATURES, |update| update)
 }
 
-/// The lower bounds in Cargo.toml. What only our dependencies depend on is as new as it can be.
+/// Checks the lower bounds in Cargo.toml. Indirect dependencies keep their newest versions.
 ///
 /// # Errors
 /// When a bound is lower than what a dependency or our code needs.
@@ -31,7 +30,7 @@ pub(crate) fn oldest(shell: &Shell) -> Result<()> {
     check(shell, "oldest", FEATURES, minimal)
 }
 
-/// The same for the features whose dependencies take minutes to check.
+/// Like [`oldest`], for the features whose dependencies take minutes to check.
 ///
 /// # Errors
 /// As for [`oldest`].
@@ -40,18 +39,18 @@ pub(crate) fn oldest_frameworks(shell: &Shell) -> Result<()> {
     check(shell, "oldest", features, minimal)
 }
 
-/// The stable cargo refuses `-Z` without this variable. The build must not see it: some crates then
-/// use the compiler's unstable features.
+/// Selects the minimal versions. Only `cargo update` gets `RUSTC_BOOTSTRAP`, because in a build it
+/// makes some crates use unstable features.
 fn minimal(update: &mut Command) -> &mut Command {
     update
         .env("RUSTC_BOOTSTRAP", "1")
         .args(["-Z", "direct-minimal-versions"])
 }
 
-/// `lock-kubernetes` with the newest kube, which needs a newer Rust than Cargo.lock allows.
+/// Checks `lock-kubernetes` with the newest kube, which needs a newer Rust than our minimum.
 ///
 /// # Errors
-/// When clippy has something to say.
+/// When clippy reports a warning.
 pub(crate) fn newest_kube(shell: &Shell) -> Result<()> {
     let copy = shell.target().join("dependencies/kube");
     copy_sources(shell, &copy, r#"members = ["lock-kubernetes"]"#)?;
@@ -63,20 +62,19 @@ pub(crate) fn newest_kube(shell: &Shell) -> Result<()> {
     shell.run(clippy.env("CARGO_TARGET_DIR", shell.target().join("dependencies/target")))
 }
 
-/// Works on a copy: neither the user's lock file nor what is built from it may change.
+/// Runs clippy on a copy of the sources, so that the real Cargo.lock and its build do not change.
 fn check(shell: &Shell, name: &str, features: &str, choose: impl FnOnce(&mut Command) -> &mut Command) -> Result<()> {
     let copy = shell.target().join("dependencies").join(name);
     copy_sources(shell, &copy, MEMBERS)?;
     let cargo = |arguments: &[&str]| {
         let mut command = shell.cargo(arguments);
         command.current_dir(&copy);
-        // One for both copies: they have many dependencies in common.
+        // The copies share a target directory, because they have many dependencies in common.
         command.env("CARGO_TARGET_DIR", shell.target().join("dependencies/target"));
         command
     };
     shell.run(choose(&mut cargo(&["update", "--quiet"])))?;
-    // As in Cargo.toml: our code cannot tell which back end `url` has, and ICU is a quarter of this
-    // build.
+    // Choose the back end of `url` without ICU, which would be a quarter of this build.
     let chosen = fs::read_to_string(copy.join("Cargo.lock")).context("cannot read the new Cargo.lock")?;
     if chosen.contains("\"idna_adapter\"") {
         shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;
@@ -122,7 +120,7 @@ fn copy_sources(shell: &Shell, copy: &Path, members: &str) -> Result<()> {
     Ok(())
 }
 
-/// No user builds them, but they would take part in the choice of versions.
+/// Removes the dev-dependencies. Users do not build them, but they would affect version resolution.
 fn without_dev_dependencies(manifest: &str) -> String {
     let mut is_dev = false;
     let lines = manifest.split_inclusive('\n').filter(|line| {
@@ -134,7 +132,7 @@ fn without_dev_dependencies(manifest: &str) -> String {
     lines.collect()
 }
 
-/// The root manifest, of a workspace with these members only.
+/// Returns the root manifest with its members replaced by `members`.
 fn with_members(manifest: &str, members: &str) -> Result<String> {
     let (before, rest) = manifest
         .split_once("\nmembers = [")

@@ -11,8 +11,8 @@ use crate::{ci, packages};
 
 const PACKAGE: &str = "lock-etcd";
 /// Debian's packages for x86-64, each with its SHA-256 and the subfolder for its programs. They are
-/// unpacked and not installed, because the first two are from Debian 13: conda-forge and Debian 12
-/// have no etcd with the fix for stalled leaders.
+/// only unpacked, because the first two are for Debian 13. The etcd in Debian 12 and conda-forge
+/// lacks the fix for stalled leaders.
 const DEBIAN_PACKAGES: [(&str, &str, &str); 3] = [
     (
         "etcd-server_3.5.16-4",
@@ -44,7 +44,7 @@ pub(crate) struct Flags {
     minutes: Option<u64>,
 }
 
-/// Installs `protoc`, which builds etcd-client, unless it is there.
+/// Installs `protoc` if it is missing. etcd-client needs it to build.
 ///
 /// # Errors
 /// When the installation fails.
@@ -54,7 +54,7 @@ pub(crate) fn provide_protoc(shell: &Shell) -> Result<()> {
     missing.provide(shell)
 }
 
-/// Also installs the servers unless they are there, and returns their folder.
+/// Installs `protoc` and etcd if they are missing, and returns etcd's folder.
 ///
 /// # Errors
 /// When a download or the installation fails.
@@ -111,10 +111,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     shell.run(&mut chaos)
 }
 
-/// The step of `cargo xtask ci`. The other steps leave this package out, because it needs `protoc`.
+/// Lints and tests `lock-etcd` for `cargo xtask ci`. The other steps skip it, because it needs `protoc`.
 ///
 /// # Errors
-/// When clippy or rustdoc has something to say, or a test fails.
+/// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     provide(shell)?;
     ci::lint_package(shell, PACKAGE)?;

@@ -1,7 +1,7 @@
-//! `cargo xtask expand`: what the annotated functions of a file expand to.
+//! `cargo xtask expand`: prints a file with its annotated functions expanded.
 //!
-//! The compiler prints it, so nothing has to be installed. The file becomes the root of a package
-//! of its own under the target directory, with the dependencies of the package that it belongs to.
+//! The compiler does this itself, so no tool is needed. The file is built as a temporary package
+//! with the dependencies of its own package.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ pub(crate) fn run(shell: &Shell, file: &str) -> Result<()> {
         &fs::read(shell.root().join("Cargo.lock")).context("cannot read Cargo.lock")?,
     )?;
 
-    // A target directory of its own: RUSTC_BOOTSTRAP makes several build scripts run again.
+    // Use a separate target directory, because `RUSTC_BOOTSTRAP` makes several build scripts run again.
     let mut command = shell.cargo(["rustc", "--quiet", "--profile", "check", "--lib", "--manifest-path"]);
     command.arg(package.join("Cargo.toml"));
     command
@@ -44,7 +44,7 @@ pub(crate) fn run(shell: &Shell, file: &str) -> Result<()> {
 
     write("expanded.rs", expansion.as_bytes())?;
     let expanded = package.join("expanded.rs");
-    // Without rustfmt, or where it gives up, the expansion is as the compiler printed it.
+    // If rustfmt is missing or fails, the expansion is printed unformatted.
     shell.succeeds(shell.command("rustfmt").args(["--edition", "2024"]).arg(&expanded));
     print!(
         "{}",
@@ -53,7 +53,7 @@ pub(crate) fn run(shell: &Shell, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// The file itself, seen from where the user stands or from the root, or a fixture by its name.
+/// Finds `file` in the current directory, in the workspace's root, or by name in `tests/ui`.
 fn locate(shell: &Shell, file: &str) -> Result<PathBuf> {
     let here = std::env::current_dir().context("there is no current directory")?;
     for candidate in [here.join(file), shell.root().join(file)] {
@@ -95,8 +95,8 @@ fn collect_named(folder: &Path, name: &str, found: &mut Vec<PathBuf>) -> Result<
     Ok(())
 }
 
-/// The dependencies of the file's package, as in a manifest; of those for its tests only the ones
-/// that the text names, because the others take their time to compile.
+/// Returns the dependencies of the file's package, as manifest lines. To save build time, it has
+/// only the dev-dependencies that `text` names.
 fn dependencies(shell: &Shell, file: &Path, text: &str) -> Result<String> {
     let metadata = shell.read(&mut shell.cargo(["metadata", "--no-deps", "--format-version", "1"]))?;
     let metadata: Value = serde_json::from_str(&metadata).context("cannot read `cargo metadata`")?;
@@ -106,7 +106,7 @@ fn dependencies(shell: &Shell, file: &Path, text: &str) -> Result<String> {
 
     let owner = owner(packages, file)?;
     let mut lines = Map::new();
-    // A program or a test names the library beside it.
+    // A binary or a test may use the library of its own package.
     let itself = owner["name"].as_str().context("a package has no name")?;
     if text.contains(&format!("{}::", itself.replace('-', "_"))) {
         let path = Path::new(owner["manifest_path"].as_str().unwrap_or_default()).parent();
@@ -119,14 +119,14 @@ fn dependencies(shell: &Shell, file: &Path, text: &str) -> Result<String> {
             lines.insert(name.to_owned(), requirement(package, dependency));
         }
     }
-    // JSON's strings, arrays and booleans are TOML's too; only the tables are written differently.
+    // Strings, arrays and booleans are the same in JSON and TOML. Only tables need converting.
     Ok(lines
         .iter()
         .map(|(name, requirement)| format!("{name} = {}\n", inline_table(requirement)))
         .collect())
 }
 
-/// The package in whose folder the file lies, as deep as possible; `lock-tests` for any other file.
+/// Returns the innermost package that contains the file, or else `lock-tests`.
 fn owner<'a>(packages: &'a [Value], file: &Path) -> Result<&'a Value> {
     let folder = |package: &Value| {
         Path::new(package["manifest_path"].as_str()?)
@@ -165,7 +165,7 @@ fn inline_table(table: &Value) -> String {
 }
 
 fn manifest(file: &Path, dependencies: &str) -> String {
-    // A library, because a file without `main` has an expansion too.
+    // The package is a library, so that the file does not need a `main`.
     format!(
         "[package]\nname = \"expand\"\nversion = \"0.0.0\"\nedition = \"2024\"\npublish = false\n\n\
          [lib]\npath = {}\n\n[workspace]\n\n[dependencies]\n{dependencies}",

@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: every fuzz target for a while, and what each has seen.
+//! `cargo xtask fuzz`: runs the fuzz targets, and prints their statistics.
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
@@ -13,10 +13,10 @@ use crate::shell::Shell;
 /// The programs of `tests/fuzz`.
 pub(crate) const TARGETS: [&str; 5] = ["attribute", "template", "keys", "urls", "replies"];
 
-/// Runs one target or all of them, one after the other, so many minutes each.
+/// Runs one target, or all of them in turn, for `minutes` each.
 ///
 /// # Errors
-/// When cargo-fuzz is not installed, something cannot be built, or a target finds something.
+/// When cargo-fuzz is not installed, a build fails, or a target finds a bug.
 pub(crate) fn run(shell: &Shell, minutes: u64, target: Option<&str>) -> Result<()> {
     let installed = shell.succeeds(&mut shell.cargo(["fuzz", "--version"]));
     ensure!(
@@ -56,7 +56,7 @@ pub(crate) fn run(shell: &Shell, minutes: u64, target: Option<&str>) -> Result<(
 fn fuzz(shell: &Shell, name: &str, minutes: u64) -> Result<(Figures, Duration, Result<()>)> {
     let corpus = shell.root().join("tests/fuzz/corpus").join(name);
     std::fs::create_dir_all(&corpus).with_context(|| format!("cannot make {}", corpus.display()))?;
-    // So that what was found and what could not be built are told apart.
+    // Build first, so that a build error is not reported as a finding.
     shell.run(cargo_fuzz(shell, "build").arg(name))?;
     let mut command = cargo_fuzz(shell, "run");
     command
@@ -82,7 +82,7 @@ fn fuzz(shell: &Shell, name: &str, minutes: u64) -> Result<(Figures, Duration, R
     });
     let start = Instant::now();
     let ended = shell.run(&mut command);
-    // It has the end of the pipe that the reader waits for.
+    // The command owns the pipe's write end, which must close before the reader can finish.
     drop(command);
     let figures = reader
         .join()
@@ -90,10 +90,9 @@ fn fuzz(shell: &Shell, name: &str, minutes: u64) -> Result<(Figures, Duration, R
     Ok((figures, start.elapsed(), ended))
 }
 
-/// Without a sanitizer there is no need of a nightly toolchain: the coverage counters are an LLVM
-/// pass that the stable compiler has too (`-Cpasses=sancov-module`), and this code has no `unsafe`
-/// that AddressSanitizer could look into. `RUSTC_BOOTSTRAP` is for the other flags that cargo-fuzz
-/// may add.
+/// Returns a `cargo fuzz` command without a sanitizer, so it works on stable Rust. The code has no
+/// `unsafe` for AddressSanitizer to check. `RUSTC_BOOTSTRAP` allows any unstable flags that
+/// cargo-fuzz adds.
 fn cargo_fuzz(shell: &Shell, subcommand: &str) -> Command {
     let mut command = shell.cargo(["fuzz", subcommand]);
     command
@@ -103,11 +102,11 @@ fn cargo_fuzz(shell: &Shell, subcommand: &str) -> Command {
     command
 }
 
-/// What libFuzzer says of its run.
+/// The statistics that libFuzzer prints.
 #[derive(Debug, Default, PartialEq)]
 struct Figures {
     runs: u64,
-    /// Edges of the program that some input took.
+    /// The number of control-flow edges that the inputs have covered.
     coverage: u64,
 }
 
@@ -131,12 +130,12 @@ impl fmt::Display for Figures {
 
 #[cfg(test)]
 mod tests {
-    //! Lines as libFuzzer prints them, and the programs as they are declared.
+    //! Tests of the statistics parser, and of the list of targets.
 
     use super::{Figures, TARGETS};
 
     #[test]
-    fn runs_and_coverage_are_read() {
+    fn runs_and_coverage_are_parsed_from_libfuzzer_output() {
         let mut figures = Figures::default();
         for line in [
             "INFO: Loaded 1 modules   (1 inline 8-bit counters): 1 [0x1, 0x2),",

@@ -6,7 +6,7 @@ export DEBIAN_FRONTEND=noninteractive
 
 apt-get update -q || echo "going on with the package lists that are there" >&2
 
-# Debian asks this file before a package starts its service; 101 is "no". A file that is there stays.
+# Exit code 101 from this file keeps packages from starting their services. An existing file is kept.
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
     trap 'rm -f "$policy"' EXIT

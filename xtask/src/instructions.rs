@@ -1,7 +1,7 @@
 //! `cargo xtask bench --instructions`: detects a call or an expansion that has become slower.
 //!
-//! Callgrind counts only the instructions in the program's own code, so neither the machine's load
-//! nor its C library matters. The compiler does, so the recorded counts name it.
+//! Only the instructions in the program's own code are counted, so the machine's load and its C
+//! library do not matter. The counts depend on the compiler, so its version is recorded with them.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -155,7 +155,7 @@ mod tests {
     use super::{compare, own_instructions};
 
     #[test]
-    fn count_excludes_other_objects_and_callees() {
+    fn instruction_count_excludes_shared_libraries() {
         let profile = "version: 1\nob=/bin/call\nfl=a.rs\nfn=main\n3 10\n4 5\ncob=/lib/libc.so\ncfn=malloc\ncalls=1 0\n5 \
                        1000\n6 7\nob=/lib/libc.so\nfn=malloc\n0 1000\n";
         assert_eq!(own_instructions(profile, "/bin/call"), 22);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn count_may_exceed_record_by_five_percent() {
+    fn instruction_count_may_grow_by_five_percent() {
         let recorded = "rustc 1\ncall alone: 1000\n";
         let counted = |count| [("call alone".to_owned(), count)];
         assert!(compare(recorded, &counted(1_050)).is_ok());

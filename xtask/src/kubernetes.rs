@@ -57,7 +57,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     let missing = packages::missing(shell, packages::FAKETIME);
     println!("{}", missing.describe());
     missing.provide(shell)?;
-    // The wrapper knows where its library is.
+    // The `faketime` command reveals the path of libfaketime in `LD_PRELOAD`.
     let library = shell.read(shell.command("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"]));
     let mut chaos = cargo(&["test", "--package", PACKAGE, "--test", "chaos"]);
     chaos.env(
@@ -74,11 +74,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     shell.run(&mut chaos)
 }
 
-/// The step of `cargo xtask ci`. The other steps leave this package out, because they would have to
-/// build kube.
+/// Lints and tests `lock-kubernetes` for `cargo xtask ci`. The other steps skip it, to avoid building kube.
 ///
 /// # Errors
-/// When clippy or rustdoc has something to say, or a test fails.
+/// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     ci::lint_package(shell, PACKAGE)?;
     run(shell, &Flags::default())

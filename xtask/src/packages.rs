@@ -1,11 +1,10 @@
-//! The programs that the tests start: found, or installed from Debian's packages where that is
-//! allowed.
+//! Finds the programs that the tests need, and installs missing ones from Debian if it has permission.
 
 use anyhow::{Context, Result, bail};
 
 use crate::shell::{Shell, find_program};
 
-/// A program, and Debian's package that has it.
+/// A program, and the Debian package that provides it.
 type Program = (&'static str, &'static str);
 
 pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
@@ -20,7 +19,7 @@ pub(crate) const BROWSER: &[Program] = &[("chromium", "chromium"), ("chromedrive
 pub(crate) const PROMETHEUS: &[Program] = &[("prometheus", "prometheus")];
 /// Shifts the clock of a process.
 pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
-/// Builds etcd-client, and downloads etcd.
+/// The programs needed to build etcd-client and to download etcd.
 pub(crate) const ETCD: &[Program] = &[
     ("protoc", "protobuf-compiler"),
     ("protoc", "libprotobuf-dev"),
@@ -30,11 +29,10 @@ pub(crate) const ETCD: &[Program] = &[
 /// Installs packages and starts no service.
 const INSTALL: &str = "xtask/src/install-packages.sh";
 
-/// What is not on the PATH yet.
+/// The programs that are not installed yet.
 pub(crate) struct Missing {
     programs: Vec<Program>,
-    /// The words in front of the command that installs packages. `None`: the user has to install
-    /// them.
+    /// The prefix of the install command, such as `sudo -n`. If `None`, the user must install them.
     prefix: Option<&'static [&'static str]>,
 }
 
@@ -55,7 +53,7 @@ pub(crate) fn missing(shell: &Shell, needed: &[Program]) -> Missing {
     Missing { programs, prefix }
 }
 
-/// Debian has PostgreSQL and PgBouncer outside of a user's PATH. The tests look there, too.
+/// Searches the PATH, and the folders in which Debian puts PostgreSQL and PgBouncer.
 fn is_installed(program: &str) -> bool {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut folders = versions
@@ -65,7 +63,7 @@ fn is_installed(program: &str) -> bool {
 }
 
 impl Missing {
-    /// What [`provide`](Self::provide) will do.
+    /// Describes what [`provide`](Self::provide) will do.
     pub(crate) fn describe(&self) -> String {
         let packages = self.packages().join(", ");
         match self.prefix {
@@ -80,10 +78,10 @@ impl Missing {
         }
     }
 
-    /// Puts the programs on the PATH.
+    /// Installs the missing programs.
     ///
     /// # Errors
-    /// When they cannot be installed; the text says what to type.
+    /// When they cannot be installed. The error has the command to install them by hand.
     pub(crate) fn provide(&self, shell: &Shell) -> Result<()> {
         if self.programs.is_empty() {
             return Ok(());

@@ -8,18 +8,18 @@ use anyhow::Result;
 use crate::shell::Shell;
 use crate::{accounts, packages, test};
 
-/// The deterministic simulation: many seeds, so it is built for speed.
+/// Runs the deterministic simulation, in an optimized build.
 ///
 /// # Errors
-/// When it cannot be built, or finds something.
+/// When the build fails, or the simulation finds a violation.
 pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     run(shell, "lock-sim", "simulation", arguments)
 }
 
-/// Real servers and processes, and what happens to them.
+/// Runs the chaos tests, which inject faults into real servers and processes.
 ///
 /// # Errors
-/// When a server is missing, or anything is lost.
+/// When a server is missing, or the run finds a violation.
 pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     let on_postgres = arguments.first().is_some_and(|task| task == "postgres");
     let servers = if on_postgres {
@@ -31,15 +31,15 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     run(shell, "lock-chaos", "release", arguments)
 }
 
-/// The payment service of the example `accounts` under clients that hang up.
+/// Runs the payment service of the example `accounts` against clients that hang up.
 ///
 /// # Errors
 /// When a server is missing, or a payment is not booked exactly once.
 pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
-    // With the tests, so that both have the same features and are built once.
+    // Build the service together with the example's tests, so that both share one build.
     shell.run(&mut accounts::cargo(shell, "test --locked --no-run --quiet"))?;
-    // The clients mostly wait, so the program that the tests have built is fast enough.
+    // The clients mostly wait, so the debug build of the tests is fast enough.
     test::build(shell)?;
     let programs = shell.target().join("debug");
     let mut clients = shell.command(programs.join("lock-chaos"));

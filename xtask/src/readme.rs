@@ -75,8 +75,8 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     expect(&clone, code(&readme, "sh\ncargo install")?, "order:7")
 }
 
-/// The first code span or code block that begins with `prefix`. A block begins with its language,
-/// which is left out.
+/// Returns the first code span or block that begins with `prefix`. For a block, `prefix` includes
+/// the language tag, but the result does not.
 fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
     let code = readme
         .split('`')

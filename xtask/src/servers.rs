@@ -1,7 +1,6 @@
-//! Servers of other versions for `--server NAME`, from conda-forge or Debian and into
-//! `target/servers`.
+//! Downloads other server versions for `--server NAME`, from conda-forge or Debian.
 //!
-//! Nothing is installed on the machine: each server runs beside libraries of its own.
+//! Each goes into `target/servers` with its own libraries. Nothing is installed system-wide.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -17,7 +16,7 @@ pub(crate) struct Installed {
     pub(crate) kind: Kind,
     /// The value for [`Kind::variable`].
     pub(crate) path: PathBuf,
-    /// Tests of what it does not have.
+    /// The tests to skip, because this server lacks a feature that they need.
     pub(crate) lacks: &'static [&'static str],
 }
 
@@ -41,11 +40,11 @@ impl Kind {
 enum Source {
     /// A package with its version.
     CondaForge(&'static str),
-    /// A release, and the package that it has today: Debian keeps no superseded versions.
+    /// The Debian releases and the package name. No version is pinned, because Debian deletes old ones.
     Debian(&'static [&'static str], &'static str),
 }
 
-/// The name, the source, and the tests of what the server does not have.
+/// Each server's name, its source, and the tests to skip on it.
 const SERVERS: [(&str, Source, &[&str]); 10] = [
     ("valkey-9.1", Source::CondaForge("valkey-server=9.1.0"), &[]),
     ("valkey-8.1", Source::Debian(&["trixie"], "valkey-server"), &[]),
@@ -62,9 +61,9 @@ const SERVERS: [(&str, Source, &[&str]); 10] = [
         "redis-6.2",
         Source::CondaForge("redis-server=6.2.6"),
         &[
-            // It looks for replicas before a command and not before the writes of a script.
+            // Redis 6.2 does not check the number of replicas before a script's writes.
             "rejected_requests::master_with_too_few_replicas",
-            // It answers too seldom while it loads, and cannot be told to do so more often.
+            // Redis 6.2 rarely replies while it loads data, and has no setting to change that.
             "rejected_requests::server_loading_data",
         ],
     ),
@@ -72,15 +71,15 @@ const SERVERS: [(&str, Source, &[&str]); 10] = [
     ("postgres-14", Source::CondaForge("postgresql=14.23"), &[]),
 ];
 
-/// What can be named.
+/// The valid values of `--server`.
 pub(crate) fn names() -> [&'static str; SERVERS.len()] {
     SERVERS.map(|(name, ..)| name)
 }
 
-/// Fetches this server, unless an earlier run has.
+/// Downloads this server, unless an earlier run has.
 ///
 /// # Errors
-/// When the registry no longer has this version, or this machine no client of the registry.
+/// When the registry no longer has this version, or its client is not installed.
 pub(crate) fn provide(shell: &Shell, name: &str) -> Result<Installed> {
     let Some((_, source, lacks)) = SERVERS.iter().find(|(known, ..)| *known == name) else {
         bail!("there is no server `{name}`; there are: {}", names().join(", "));
@@ -153,7 +152,7 @@ fn remove_earlier_attempt(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// By an apt that knows these releases only, and takes nothing for installed.
+/// Downloads and unpacks a package with all its dependencies, using a private apt state.
 fn unpack_debian(shell: &Shell, releases: &[&str], package: &str, folder: &Path) -> Result<()> {
     let apt = folder.join("apt");
     fs::create_dir_all(apt.join("state/lists/partial"))?;
@@ -187,11 +186,11 @@ fn unpack_debian(shell: &Shell, releases: &[&str], package: &str, folder: &Path)
     for file in with_ending(&apt.join("cache/archives"), "deb")? {
         shell.run(shell.command("dpkg-deb").arg("--extract").arg(file).arg(folder))?;
     }
-    // The lists of all packages are ten times as large as the server.
+    // Delete apt's package lists, which are ten times as large as the server.
     Ok(fs::remove_dir_all(apt)?)
 }
 
-/// Where this machine has its own packages from.
+/// Returns the URL of this machine's Debian mirror.
 fn mirror(shell: &Shell) -> Result<String> {
     let mut ask = shell.command("apt-get");
     ask.args(["indextargets", "--format", "$(REPO_URI)", "Created-By: Packages"]);
@@ -202,7 +201,7 @@ fn mirror(shell: &Shell) -> Result<String> {
     Ok(mirror.context("apt knows no mirror of Debian")?.to_owned())
 }
 
-/// With the libraries that were unpacked, if any were.
+/// Writes a script that starts `program`, with the unpacked libraries if there are any.
 fn write_start(shell: &Shell, folder: &Path, program: &str, start: &Path) -> Result<()> {
     let program = folder.join(program);
     let mut words = vec![program.display().to_string()];

@@ -1,4 +1,4 @@
-//! The one place that runs commands: each is printed before it runs, and an error names it.
+//! Runs commands. Each is printed before it runs, and named in its error.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -11,13 +11,15 @@ use anyhow::{Context, Result, bail, ensure};
 /// Runs commands in the workspace's root.
 pub(crate) struct Shell {
     root: PathBuf,
-    /// Where [`Shell::run`] prints, if this shell is one for the background.
+    /// The file for the output of [`Shell::run`], if this is a background shell.
     log: Option<File>,
 }
 
 impl Shell {
+    /// Creates a shell in the workspace's root.
+    ///
     /// # Errors
-    /// When this program does not lie in a workspace.
+    /// When the workspace has moved since xtask was built.
     pub(crate) fn new() -> Result<Shell> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"))
             .parent()
@@ -33,8 +35,8 @@ impl Shell {
         })
     }
 
-    /// A shell whose commands have the lowest priority, so that they get the processor time that
-    /// others leave. [`Shell::run`] prints to the file `log`.
+    /// Returns a shell that runs its commands at the lowest priority. [`Shell::run`] then writes
+    /// their output to the file `log`.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -53,7 +55,7 @@ impl Shell {
 
     /// Where cargo builds.
     pub(crate) fn target(&self) -> PathBuf {
-        // A relative CARGO_TARGET_DIR counts from where cargo runs, and that is the root.
+        // A relative `CARGO_TARGET_DIR` starts at the root, because cargo runs there.
         self.root
             .join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
     }
@@ -65,10 +67,10 @@ impl Shell {
         command
     }
 
-    /// Any command, ready for arguments.
+    /// Returns a command that runs in the workspace's root.
     ///
-    /// `cargo run` told this process which package it is; build scripts that look there (ring's
-    /// does) would run again for every change between `cargo` and `cargo xtask`.
+    /// It removes the package variables that `cargo run` has set. Otherwise build scripts that read
+    /// them, such as ring's, would run again on every switch between `cargo` and `cargo xtask`.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = if self.log.is_some() && find_program("nice").is_some() {
             let mut nice = Command::new("nice");
@@ -102,7 +104,7 @@ impl Shell {
         succeeded(status, &line)
     }
 
-    /// Prints and runs a command whose exit code says more than whether it has failed.
+    /// Prints and runs a command, and returns its exit status.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -153,8 +155,7 @@ fn redirect(command: &mut Command, mut log: &File) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// The command as one would type it: what was set in the environment, the program's name, the
-/// arguments.
+/// Formats a command as a user would type it, with its environment variables.
 fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let mut words = Vec::new();

@@ -10,8 +10,8 @@ use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, POSTGRES, PROMETHEUS, R
 use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
-/// The library and its test suites. Cargo would build them again for another set of packages,
-/// because the features of their dependencies would differ.
+/// The library and its test suites. Always select them together, because another selection changes
+/// the features of their dependencies and causes a rebuild.
 pub(crate) const LIBRARY: &[&str] = &[
     "--package=lock-macros",
     "--package=lock-runtime",
@@ -87,8 +87,7 @@ fn run_targets(shell: &Shell, packages: &[&str], targets: &[String]) -> Result<(
     let mut command = cargo_test(shell, packages);
     if shell.succeeds(&mut shell.cargo(["nextest", "--version"])) {
         command = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
-        // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop
-        // it halfway.
+        // Otherwise nextest spawns an extra process for each test, only to handle Ctrl-Z.
         command.env("NEXTEST_DOUBLE_SPAWN", "0").args(packages);
     }
     let postgres = SharedServer::start();
@@ -98,7 +97,7 @@ fn run_targets(shell: &Shell, packages: &[&str], targets: &[String]) -> Result<(
 /// Runs the compile-fail tests, with the libraries that [`programs`] has built.
 ///
 /// # Errors
-/// When a message of the compiler differs.
+/// When a compiler message differs from the expected one.
 pub(crate) fn compile_fail(shell: &Shell) -> Result<()> {
     shell.run(cargo_test(shell, PROGRAMS).args(["--test", "ui"]))
 }
@@ -111,10 +110,10 @@ pub(crate) fn build(shell: &Shell) -> Result<()> {
     shell.run(cargo_test(shell, PROGRAMS).args(["--no-run", "--quiet"]))
 }
 
-/// Runs the tests whose outcome depends on the server, on one of `servers::names()`.
+/// Runs the server-dependent tests on the server `name`, one of `servers::names()`.
 ///
 /// # Errors
-/// When the server cannot be had, or anything fails.
+/// When the server cannot be downloaded, or a test fails.
 pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
     let server = servers::provide(shell, name)?;
     let mut command = match server.kind {
@@ -129,7 +128,7 @@ pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
     shell.run(command.args(server.lacks.iter().flat_map(|test| ["--skip", test])))
 }
 
-/// Runs the tests of every backend on PostgreSQL behind PgBouncer.
+/// Runs the backend suites on PostgreSQL behind PgBouncer.
 ///
 /// # Errors
 /// When a program is missing, or anything fails.
@@ -137,7 +136,7 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
     shell.run(&mut backend_suites(shell, "pgbouncer")?)
 }
 
-/// Runs the tests of TLS with AWS-LC; otherwise they use ring.
+/// Runs the TLS tests with AWS-LC instead of ring.
 ///
 /// # Errors
 /// When a program is missing, or anything fails.
@@ -152,12 +151,12 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
         "--test",
         "topologies",
     ]);
-    // That test is about a program with exactly one provider.
+    // The skipped test needs exactly one crypto provider, and this build has two.
     shell.run(command.args(["--", "tls::", "--skip", "its_own_tls"]))
 }
 
 fn backend_suites(shell: &Shell, backend: &str) -> Result<Command> {
-    // Some tests of these suites name their servers themselves.
+    // Some tests in these suites start a specific server, whatever `backend` is.
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
     let mut command = cargo_test(shell, LIBRARY);
     command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));

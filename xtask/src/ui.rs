@@ -4,10 +4,10 @@ use anyhow::{Context, Result};
 
 use crate::shell::Shell;
 
-/// Runs them, or writes the new output over the expected one.
+/// Runs the tests. With `bless`, overwrites the expected output instead of comparing it.
 ///
 /// # Errors
-/// When output differs; with `bless`, when it cannot be produced.
+/// When the output differs, or cannot be produced.
 pub(crate) fn run(shell: &Shell, bless: bool) -> Result<()> {
     let mut expansions = shell.cargo(["test", "--package", "lock-macros", "--lib"]);
     let mut messages = shell.cargo(["test", "--package", "lock-ui", "--test", "ui"]);

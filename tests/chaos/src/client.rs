@@ -31,9 +31,9 @@ pub(crate) const MANY: u64 = 60;
 
 /// The key of the leader election.
 pub(crate) const LEADER: u64 = HOT + MANY;
-/// The key of the semaphore.
+/// The key of the lock with several permits.
 pub(crate) const EXPORT: u64 = LEADER + 1;
-/// The semaphore's permits.
+/// The number of permits of [`EXPORT`].
 pub(crate) const PERMITS: u32 = 4;
 
 /// What all tasks of the process share.
@@ -44,7 +44,7 @@ struct Context {
     without_fences: bool,
     /// A separate runtime for watching leases, because bodies may block their threads.
     watchers: Handle,
-    /// Numbers the holds of this process.
+    /// The id of the next hold in this process.
     next: AtomicU64,
     /// Standard input has ended.
     end: AtomicBool,

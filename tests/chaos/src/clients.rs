@@ -27,7 +27,7 @@ pub(crate) struct Clients {
     arguments: Vec<String>,
     record: Arc<Shared>,
     seeds: Rng,
-    /// Numbers the processes.
+    /// The number of the next client process.
     next: u32,
     running: Vec<Client>,
 }

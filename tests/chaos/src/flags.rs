@@ -24,7 +24,7 @@ pub(crate) struct Flags {
     pub(crate) plan: Plan,
 }
 
-/// The hidden ones are the child processes that the program starts.
+/// The subcommands. The hidden ones are for xtask, and for this program's child processes.
 #[derive(Subcommand)]
 pub(crate) enum Task {
     /// Break PostgreSQL and its clients, with and without tied transactions
@@ -65,7 +65,7 @@ pub(crate) struct Plan {
     /// How many tasks each client has
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..))]
     pub(crate) tasks: u64,
-    /// Disable the counters' check of fencing tokens, to show how many updates it saves
+    /// Do not check fencing tokens, to show how many updates would be lost without them
     #[arg(long)]
     pub(crate) without_fences: bool,
     /// Inject only these server faults, with commas between them
@@ -80,7 +80,7 @@ pub(crate) struct Length {
     /// How long faults are injected, in minutes
     #[arg(long, value_name = "N", value_parser = |text: &str| length(text, 60.0))]
     minutes: Option<Duration>,
-    /// The same in seconds
+    /// How long faults are injected, in seconds
     #[arg(long, value_name = "N", value_parser = |text: &str| length(text, 1.0))]
     seconds: Option<Duration>,
 }
@@ -97,7 +97,7 @@ fn length(text: &str, seconds_per_unit: f64) -> Result<Duration, &'static str> {
     length.ok_or("write a finite length of at least one second")
 }
 
-/// How far the clients are from the servers.
+/// The simulated network latency.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Distance {
     /// The round-trip time between clients and the servers that keep the locks, such as 40ms
@@ -106,8 +106,8 @@ pub(crate) struct Distance {
 }
 
 impl Distance {
-    /// Returns no proxy if the round-trip time is zero. Clients then also see refused connections,
-    /// which a proxy would accept and close.
+    /// Returns a proxy that adds the latency, or `None` if there is no latency. Without a proxy,
+    /// clients also see refused connections.
     pub(crate) fn proxy_to(&self, port: u16) -> Option<Proxy> {
         (!self.rtt.is_zero()).then(|| Proxy::with_rtt(port, self.rtt))
     }

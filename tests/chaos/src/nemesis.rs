@@ -39,7 +39,7 @@ impl<'a> Span<'a> {
         self.start.elapsed()
     }
 
-    /// Draws the length of the next fault, or returns `None` when the time is up. A short run gets
+    /// Picks the length of the next fault, or returns `None` when the time is up. A short run gets
     /// shorter faults, so that it still has several.
     fn fault(&self, random: &mut Rng) -> Option<Duration> {
         let left = self.length.saturating_sub(self.passed());

@@ -19,14 +19,14 @@ use crate::servers::{Fault, links};
 const TTL: Duration = Duration::from_secs(4);
 const LEASES: usize = 90;
 const LINK_FAULTS: [Fault; 4] = [Fault::Cut, Fault::Freeze, Fault::HoldBack, Fault::LoseReplies];
-/// Every key that begins with this is on the part that PostgreSQL's operator blocks.
+/// The prefix of the keys whose rows an open transaction blocks on PostgreSQL.
 const BLOCKED: &str = "0:";
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Servers {
     /// The link to one of three masters fails, in one direction or in both
     Cluster,
-    /// The same for one of three servers
+    /// The link to one of three Redlock servers fails
     Redlock,
     /// An open transaction deletes the rows of a third of the keys
     Postgres,
@@ -87,7 +87,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
         let acquires_again = |(guard, _): (LockGuard, _)| {
             let request = replicas[0].lock(guard.lease().key()).wait(TTL);
             async move {
-                // A lease survives a fault that spares new connections.
+                // The lease is not lost if the fault affects only existing connections.
                 let is_lost = timeout(2 * TTL, guard.lease().lost()).await.is_ok();
                 drop(guard);
                 drop(request.acquire().await);
@@ -130,7 +130,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
             None => links::end(&remote.proxies()[part], fault),
         }
         drop(kept);
-        // Connections to the broken part must be replaced before the next one breaks.
+        // Give the clients time to reconnect before the next part breaks.
         sleep(TTL).await;
     }
     for (name, count) in &counts {
@@ -147,7 +147,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Returns the session, whose transaction is still open.
+/// Deletes the [`BLOCKED`] rows in a transaction, and returns the session without committing.
 async fn delete_rows(url: &str) -> Result<Client> {
     let (operator, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);

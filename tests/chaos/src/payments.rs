@@ -23,7 +23,7 @@ use lock_tests::{Proxy, RedisServer};
 const RTT: Duration = Duration::from_millis(20);
 const REPLICAS: usize = 3;
 const CLIENTS: usize = 48;
-/// The approximate duration of a request that books. A client may hang up at any time in it.
+/// The approximate duration of a request that books a payment. A client may hang up during it.
 const REQUEST_TIME_MS: u64 = 300;
 /// A payment without two receipts after this time is a failure.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,12 +32,12 @@ const FAULT_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(1_200);
 const BOOKINGS: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial, customer bigint, cents bigint,
     replica text DEFAULT current_setting('application_name'), at timestamptz DEFAULT clock_timestamp())";
-/// Enough for the run without protections to fail.
+/// The number of payments in the unprotected run. It is enough to book some of them twice.
 const CONTROL_PAYMENTS: u32 = 300;
 
 #[derive(Args)]
 pub(crate) struct Plan {
-    /// The program of the service.
+    /// The path of the service's executable.
     service: PathBuf,
     /// How many payments each run has.
     count: u32,
@@ -45,17 +45,19 @@ pub(crate) struct Plan {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Setup {
-    /// With a tied transaction alone. Replicas are killed, and paused until they lose their leases.
+    /// Only a tied transaction protects a payment. Replicas are killed, and paused past their ttl.
     Postgres,
-    /// With the layer.
+    /// The locks are on Redis, and `ShieldLayer` protects a payment.
     Redis,
-    /// With `once` alone, on PostgreSQL.
+    /// The service uses `once` on PostgreSQL, without a tie or a shield.
     Unprotected,
 }
 
+/// Runs each setup, and prints a table.
+///
 /// # Errors
-/// When a payment is not booked exactly once, a repeat gets another receipt, a request that has
-/// booked gets an error, or the run without protections does no harm.
+/// If a protected run books a payment other than once or sends a wrong response, or if the
+/// unprotected run does neither.
 pub(crate) fn run(plan: &Plan) -> Result<()> {
     println!(
         "setup        payments  hang-ups  kills  pauses  lost  booked twice  wrong receipts  booked but lost  seconds"
@@ -74,7 +76,7 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Prints a row. Returns the number of duplicate bookings and wrong responses.
+/// Runs one setup and prints its row. Returns the number of duplicate bookings and wrong responses.
 fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
     let (database, redis) = (PostgresServer::start(), RedisServer::start());
     database.sql(BOOKINGS);
@@ -160,7 +162,8 @@ struct Clients {
     /// The next payment.
     next: AtomicU32,
     hang_ups: AtomicU32,
-    /// For each response with the status 500, an SQL condition for a booking by that request.
+    /// One SQL condition for each request that got the status 500. It matches a booking that the
+    /// request made anyway.
     lost: Mutex<Vec<String>>,
 }
 

@@ -1,9 +1,8 @@
-//! Breaks PostgreSQL and its clients while they count under locks in the same database:
-//! `cargo xtask chaos postgres`.
+//! Breaks PostgreSQL and its clients while they update counters in it: `cargo xtask chaos postgres`.
 //!
 //! There is a counter for each isolation level, with and without the tie. A transaction reads the
-//! largest value and inserts the next one. A value that is there twice is a lost update. The
-//! clients never look at their leases, so only the tie protects them.
+//! largest value and inserts the next one, so a duplicate value is a lost update. The clients never
+//! check their leases, so only the tie protects them.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -25,7 +24,8 @@ const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOOPBACK_TTL: Duration = Duration::from_millis(300);
 const CLIENTS: usize = 4;
 
-/// A commit is late if a holder with a larger fencing token had begun its transaction before.
+/// Counts the commits, lost updates and late commits of each counter. A commit is late if a holder
+/// with a larger fencing token had already begun its transaction.
 const RESULT: &str = "SELECT counter, count(*), count(value) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
     FROM (SELECT *, pg_xact_commit_timestamp(xmin) AS committed, min(began)
         OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
@@ -67,7 +67,7 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     let port = pooler.as_ref().map_or(server.port(), PgBouncer::port);
     let proxy = plan.distance.proxy_to(port);
     let url = server.url_at(proxy.as_ref().map_or(port, Proxy::port));
-    // A lease must outlive its own grant and the first renewal.
+    // The ttl must cover the round trips of the acquire and of the first renewal.
     let ttl = LOOPBACK_TTL + 4 * plan.distance.rtt;
     let (program, length) = (std::env::current_exe()?, plan.length.get());
     let start = || {
@@ -77,7 +77,7 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     };
     let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
     let (began, mut faults) = (Instant::now(), BTreeMap::<_, u32>::new());
-    // A short run on a busy machine continues until it has something to show.
+    // On a busy machine, a run is extended up to ten times until it is conclusive.
     let continues = |server: &PostgresServer| {
         began.elapsed() < length
             || (began.elapsed() < length * 10 && !counters(server).is_ok_and(|all| is_conclusive(&all)))
@@ -202,17 +202,16 @@ pub(crate) async fn client(Work { url, ttl }: &Work) -> Result<()> {
     Ok(tasks.join_next().await.context("there are tasks")??)
 }
 
-/// Counts until something fails.
+/// Increments one counter until an operation fails.
 async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind: &str) -> Result<()> {
     let (database, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     let counter = format!("{kind}, {level}");
     loop {
-        // Half of the leases have a second lock, which comes first.
+        // Half of the calls lock another key together with the counter.
         let keys = [format!("other {}", fastrand::u32(..50)), counter.clone()];
         let request = locks.lock_all(&keys[fastrand::usize(..2)..]);
-        // Some holders outlive their lease on purpose. In a short run, a random pause would rarely
-        // cause that.
+        // Some holders outlive their lease on purpose. In a short run, the random pauses rarely cause this.
         let stalls = fastrand::u32(..30) == 0;
         let request = if stalls { request.never_renew() } else { request };
         let guard = request
@@ -229,7 +228,7 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
             run_tie().await?;
         }
         let insert = if fastrand::u32(..3) == 0 {
-            // It reads nothing, so SERIALIZABLE sees no conflict of its own.
+            // This insert reads nothing, so SERIALIZABLE alone would not reject it.
             "INSERT INTO updates VALUES ($1, NULL, $2)"
         } else {
             "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1"
@@ -247,7 +246,7 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
         if kind == "tied" && !ties_first {
             run_tie().await?;
         }
-        // Some holders release too early. Their tie must keep the lock taken.
+        // Some tied holders release before they commit. The tie must then keep the lock held.
         let _guard = (kind != "tied" || fastrand::u32(..10) > 0).then_some(guard);
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..10))).await;
         database.batch_execute("COMMIT").await?;

@@ -28,7 +28,7 @@ pub(crate) enum Line {
     Conflict,
     /// An acquire has ended without a reply.
     Unknown,
-    /// An acquire has failed for certain, because of the servers.
+    /// An acquire has definitely failed, because the servers were unavailable.
     Unavailable,
     /// A release has timed out, and continues in the background.
     Unreleased,

@@ -21,7 +21,7 @@ impl Shared {
     }
 }
 
-/// Counts, and all holds.
+/// The counts and holds of a whole run.
 #[derive(Default)]
 pub(crate) struct Record {
     pub(crate) acquired: u64,
@@ -56,7 +56,7 @@ pub(crate) struct Record {
     left: HashSet<u32>,
 }
 
-/// From the loss of a lease to the end of its body.
+/// The times at which a client's lease was lost and its body ended.
 struct Loss {
     client: u32,
     lost: u64,
@@ -122,7 +122,7 @@ impl Record {
         }
     }
 
-    /// Must be called before the client is killed.
+    /// Marks a client as killed. Call this before the kill, so that it does not count as a crash.
     pub(crate) fn killed(&mut self, client: u32) {
         self.killed.insert(client);
     }
@@ -142,7 +142,7 @@ impl Record {
         self.losses.iter().map(reaction).collect()
     }
 
-    /// The output of a client has ended.
+    /// Records that a client's output has ended, and ends its open holds.
     pub(crate) fn gone(&mut self, client: u32, now: u64) {
         if !self.killed.contains(&client) && !self.ended.contains(&client) {
             self.crashed += 1;
@@ -163,7 +163,6 @@ impl Record {
         !self.left.is_empty()
     }
 
-    /// Records a fault.
     pub(crate) fn record_fault(&mut self, fault: &str, what: String) {
         *self.faults.entry(fault.to_owned()).or_default() += 1;
         self.latest = what;

@@ -32,7 +32,7 @@ pub(crate) enum Topology {
 }
 
 impl Topology {
-    /// Starts its servers, a round trip of `rtt` away from the clients.
+    /// Starts the servers, with a round-trip time of `rtt` to the clients.
     pub(crate) fn start(self, rtt: Duration) -> Result<Box<dyn Servers>> {
         Ok(match self {
             Topology::Single => Box::new(Single::start(rtt)),
@@ -46,9 +46,9 @@ impl Topology {
 /// A fault of a server, or of the link to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Fault {
-    /// Killed, and started without data some time later.
+    /// The server is killed, and later restarted without its data.
     Kill,
-    /// Killed, and started without data immediately.
+    /// The server is killed, and immediately restarted without its data.
     Restart,
     /// SIGSTOP, and SIGCONT some time later.
     Pause,
@@ -108,7 +108,7 @@ pub(crate) trait Servers: Send {
         ]
     }
 
-    /// The faults that can lose held locks. Without them, no two holds may overlap.
+    /// The faults that can make the servers lose held locks. Holds may overlap only after these.
     fn lossy_faults(&self) -> &'static [Fault];
 
     /// Injects `fault` for about `length`. Returns its description when it is over.
@@ -134,7 +134,7 @@ pub(crate) fn locks(servers: &dyn Servers) -> Result<Vec<(String, Option<Duratio
             }
             let left: i64 = query(&["PTTL", key])?.parse().context("PTTL is a number")?;
             match left {
-                // It has expired meanwhile.
+                // The key has expired since `KEYS`.
                 -2 => {}
                 left => locks.push((key.to_owned(), u64::try_from(left).ok().map(Duration::from_millis))),
             }
@@ -195,7 +195,7 @@ fn role(server: &RedisServer) -> Option<String> {
     reply.lines().next().map(str::to_owned)
 }
 
-/// Whether it is a replica that follows a master.
+/// Whether the server is a replica that is connected to its master.
 fn follows(server: &RedisServer) -> bool {
     let info = server.try_cli(&["INFO", "replication"]).unwrap_or_default();
     info.contains("role:slave") && info.contains("master_link_status:up")

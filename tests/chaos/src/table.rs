@@ -69,7 +69,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
     );
 
     let repeated = total(|counter| counter.repeated).max(holds.repeated.len() as u64);
-    // `overwritten` also sees a lost update that a later write has made up for.
+    // `overwritten` also counts lost updates that the final value does not reveal.
     let lost = total(|counter| counter.overwritten.max(counter.accepted.saturating_sub(counter.value)));
     let must_be_zero = [
         ("fences given twice", repeated),

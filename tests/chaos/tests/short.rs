@@ -50,7 +50,7 @@ impl Table {
         digits.parse().unwrap_or_else(|_| panic!("no number: `{name}` {row}"))
     }
 
-    /// Asserts that there was no violation, in spite of enough load and these faults.
+    /// Asserts that the run had enough load and these faults, and found no violation.
     fn assert_safe_despite(&self, faults: &[&str]) {
         for name in [
             "fences given twice (must be 0)",
@@ -97,7 +97,7 @@ fn distant_server_loses_no_update() {
     run("--rtt 20ms --seed 2093 --seconds 9 --clients 3").assert_safe_despite(&["flush", "kill"]);
 }
 
-/// The other topologies have tests of their own for the same faults.
+/// Partial faults on Cluster and Redlock have separate tests.
 #[test]
 fn blocked_rows_do_not_affect_other_leases() {
     let table = run("partial --topology postgres --seconds 1");
@@ -105,7 +105,7 @@ fn blocked_rows_do_not_affect_other_leases() {
     assert_eq!(table.number("leases lost on healthy parts (must be 0)"), 0);
 }
 
-/// The program fails if a tied transaction loses an update, and also if no untied one does.
+/// The run fails if a tied transaction loses an update, or if no untied transaction loses one.
 #[test]
 fn only_untied_transactions_lose_updates_on_postgres() {
     run("postgres --seconds 12 --pgbouncer");

@@ -10,7 +10,7 @@ use crate::server::{PgBouncer, PostgresServer, TEMPLATE, TEMPLATE_VARIABLE, run_
 
 const PORT_VARIABLE: &str = "LOCK_TESTS_POSTGRES_PORT";
 
-/// The port of the server: that of the test runner, or else one of this process.
+/// The port of the shared server. If the test runner has not started one, this process does.
 static PORT: LazyLock<u16> = LazyLock::new(|| {
     static OWN: OnceLock<SharedServer> = OnceLock::new();
     match std::env::var(PORT_VARIABLE) {
@@ -19,8 +19,8 @@ static PORT: LazyLock<u16> = LazyLock::new(|| {
     }
 });
 
-/// The server for all [`TestDatabase`]s. nextest runs each test in a process of its own, so its
-/// caller starts one for all.
+/// The server for all [`TestDatabase`]s. nextest runs each test in its own process, so xtask starts
+/// this server once for all of them.
 #[derive(Debug)]
 pub struct SharedServer(PostgresServer);
 
@@ -28,15 +28,15 @@ impl SharedServer {
     /// Starts the server, which ends when this is dropped.
     pub fn start() -> Self {
         let mut server = PostgresServer::start();
-        // Statistics of one test's rows must not choose the next test's query plans.
+        // Otherwise, statistics from one test's rows would affect the next test's query plans.
         server.sql("ALTER SYSTEM SET autovacuum = off");
         server.set("shared_buffers", "128MB");
         fs::create_dir_all(unused_folder(server.port())).unwrap();
         Self(server)
     }
 
-    /// The environment variables that make test processes use this server, and copy its template
-    /// for servers of their own.
+    /// The environment variables that tell test processes where this server and the template data
+    /// directory are.
     pub fn environment(&self) -> [(&'static str, OsString); 2] {
         [
             (PORT_VARIABLE, self.0.port().to_string().into()),
@@ -72,7 +72,7 @@ impl TestDatabase {
     /// own.
     pub fn recycled() -> Self {
         let name = unique_name();
-        // Of several tests that see a file, only one can remove it.
+        // A test claims a database by removing its file, which only one test can do.
         let mut files = fs::read_dir(unused_folder(*PORT)).unwrap().flatten();
         let script = match files.find(|file| fs::remove_file(file.path()).is_ok()) {
             // The new name keeps leftover clients of the earlier test from reconnecting.
@@ -142,8 +142,8 @@ impl Drop for TestDatabase {
     }
 }
 
-/// The folder with an empty file for each database that can be recycled. A table would cost each
-/// test a connection.
+/// The folder with one empty file for each database that can be recycled. Keeping this list in a
+/// table would cost each test an extra connection.
 fn unused_folder(port: u16) -> PathBuf {
     TEMPLATE.with_file_name(format!("unused-{port}"))
 }

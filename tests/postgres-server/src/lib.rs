@@ -12,7 +12,7 @@
 
 mod database;
 mod server;
-mod service;
+mod server_process;
 
 pub use database::{SharedServer, TestDatabase};
 pub use server::{PgBouncer, PostgresServer};

@@ -9,13 +9,13 @@ use std::sync::LazyLock;
 
 use rustix::process::Signal;
 
-use crate::service::{Service, find_program, output};
+use crate::server_process::{ServerProcess, find_program, output};
 
 pub(crate) const TEMPLATE_VARIABLE: &str = "LOCK_TESTS_POSTGRES_TEMPLATE";
 
-/// A new data directory, which each server copies: `initdb` takes a second of processor time.
+/// The data directory that each server copies, because `initdb` takes a second of CPU time.
 pub(crate) static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
-    static OWNER: LazyLock<Service> = LazyLock::new(Service::new);
+    static OWNER: LazyLock<ServerProcess> = LazyLock::new(ServerProcess::new);
     std::env::var_os(TEMPLATE_VARIABLE)
         .map(PathBuf::from)
         .unwrap_or_else(|| {
@@ -32,36 +32,35 @@ pub(crate) static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
 /// A PostgreSQL server on 127.0.0.1. Only the role `guarded` needs a password. All methods panic if
 /// they fail.
 #[derive(Debug)]
-pub struct PostgresServer(Service);
+pub struct PostgresServer(ServerProcess);
 
 impl PostgresServer {
-    /// Starts a server that does not flush its disk. A killed process still loses what it has not
-    /// written.
+    /// Starts a server with `fsync` off. A kill still loses the data that is in the server's buffers.
     pub fn start() -> Self {
-        let service = Service::new();
-        output(service.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
-        service.write(
+        let process = ServerProcess::new();
+        output(process.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
+        process.write(
             "data/postgresql.conf",
             "listen_addresses = '127.0.0.1'\nfsync = off\nshared_buffers = 32MB\nmax_connections = 300\nshared_preload_libraries = plpgsql\ndynamic_shared_memory_type = mmap\n",
         );
-        service.write(
+        process.write(
             "data/pg_hba.conf",
             "local all all trust\nhost all guarded all scram-sha-256\nhost all,replication all all trust\n",
         );
-        let mut server = Self(service);
+        let mut server = Self(process);
         server.restart();
         server
     }
 
     /// Starts a standby of this server.
     pub fn standby(&self) -> Self {
-        let service = Service::new();
+        let process = ServerProcess::new();
         let arguments = format!(
             "-D data -h 127.0.0.1 -p {} -U postgres -R -c fast --no-sync",
             self.port()
         );
-        output(service.command("pg_basebackup").args(arguments.split(' '))).unwrap();
-        let mut server = Self(service);
+        output(process.command("pg_basebackup").args(arguments.split(' '))).unwrap();
+        let mut server = Self(process);
         server.restart();
         server
     }
@@ -81,19 +80,19 @@ impl PostgresServer {
         self.0.port
     }
 
-    /// The folder with the Unix socket, and with the folder `data`.
+    /// The folder that contains the Unix socket and the data directory, `data`.
     pub fn folder(&self) -> PathBuf {
         self.0.folder.clone()
     }
 
-    /// Writes a file into the folder of the data, such as a certificate.
+    /// Writes a file, such as a certificate, into the data directory.
     pub fn write(&self, name: &str, text: &str) {
         self.0.write(&format!("data/{name}"), text);
     }
 
     /// Runs SQL in the database `shop`, as the superuser. Returns a line for each row.
     pub fn sql(&self, sql: &str) -> String {
-        // Over the socket, because a test may close TCP to everybody without TLS.
+        // Use the Unix socket, because a test may require TLS on TCP.
         let mut psql = psql(&self.0.folder, self.port(), "shop");
         output(psql.args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
     }
@@ -116,54 +115,54 @@ impl PostgresServer {
         self.0.start("postgres", &["-D", "data", "-p", &port, "-k", &folder]);
     }
 
-    /// A fast shutdown.
+    /// Stops the server with a fast shutdown.
     pub fn stop(&mut self) {
         self.0.end(Signal::INT);
     }
 
-    /// SIGKILL for all its processes.
+    /// Kills all processes of the server.
     pub fn kill(&mut self) {
         self.0.end(Signal::KILL);
     }
 
-    /// SIGSTOP for all its processes.
+    /// Pauses all processes of the server with SIGSTOP.
     pub fn pause(&self) {
         self.0.signal(Signal::STOP);
     }
 
-    /// SIGCONT for all its processes.
+    /// Resumes all processes of the server.
     pub fn resume(&self) {
         self.0.signal(Signal::CONT);
     }
 }
 
-/// A PgBouncer in transaction mode. Each transaction gets another server connection than the one
-/// before, if there is one.
+/// A PgBouncer in transaction mode. It rotates its server connections, so consecutive transactions
+/// usually get different ones.
 #[derive(Debug)]
-pub struct PgBouncer(Service);
+pub struct PgBouncer(ServerProcess);
 
 impl PgBouncer {
-    /// Starts it in front of all databases of `server`, for the roles `shop` and `limited`.
+    /// Starts a pooler for all databases of `server`, with the roles `shop` and `limited`.
     pub fn to(server: &PostgresServer) -> Self {
         Self::to_port(server.port())
     }
 
     pub(crate) fn to_port(port: u16) -> Self {
-        let service = Service::new();
-        service.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
+        let process = ServerProcess::new();
+        process.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
              auth_type = trust\nauth_file = users\npool_mode = transaction\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
              max_client_conn = 500\ndefault_pool_size = 30\nlog_connections = 0\n",
-            port, service.port
+            port, process.port
         );
-        service.write("pgbouncer.ini", &settings);
-        let mut pooler = Self(service);
+        process.write("pgbouncer.ini", &settings);
+        let mut pooler = Self(process);
         pooler.restart();
         pooler
     }
 
-    /// Kills it, and starts it again.
+    /// Kills the pooler, and starts it again.
     pub fn restart(&mut self) {
         self.0.end(Signal::KILL);
         self.0.start("pgbouncer", &["pgbouncer.ini"]);

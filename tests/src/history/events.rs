@@ -27,9 +27,9 @@ pub enum What {
     NotAcquired,
     /// The outcome of the acquire is unknown.
     AcquireUnknown,
-    /// The lease was valid after this moment.
+    /// The client saw that its lease was still valid at this time.
     Valid,
-    /// The release of the innermost hold starts. The lease was valid after this moment.
+    /// The release of the innermost hold starts. The lease was still valid at this time.
     Release,
     /// The release has succeeded.
     Released,

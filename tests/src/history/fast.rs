@@ -16,12 +16,9 @@ struct Hold {
 /// Checks that the holds can have happened one after the other, in the order of their fencing
 /// tokens. This is exact for the fenced models, and a history that passes satisfies all five.
 ///
-/// Returns the first operation that does not fit. It also rejects a release after an unknown
-/// acquire, which only [`search`](super::search) can check.
-///
 /// # Errors
-/// The first operation that does not fit, and why. Also a release without a hold: an unknown
-/// acquire must have been done, which only [`search`](super::search) can check.
+/// Describes the first operation that does not fit. A release after an acquire with an unknown
+/// outcome is also an error, because only [`search`](super::search) can check it.
 pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
     let mut holds = holds(history)?;
     holds.sort_by_key(|hold| hold.fence);
@@ -66,7 +63,7 @@ pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
 /// reply to its acquire until its lease was last seen valid.
 ///
 /// # Errors
-/// Two holds that overlap, or what [`in_the_order_of_fences`] cannot check either.
+/// If two holds overlap, or a release follows an acquire with an unknown outcome.
 pub fn cores_do_not_overlap(history: &History) -> Result<(), String> {
     let holds = holds(history)?;
     let core = |hold: &Hold| (hold.acquire.end, hold.end.map_or(NEVER, |end| end.start));

@@ -34,7 +34,7 @@ pub(super) struct State {
 }
 
 impl Model {
-    /// All of them.
+    /// All models.
     pub const ALL: [Model; 5] = [
         Model::Mutex,
         Model::OwnerAware,
@@ -43,7 +43,7 @@ impl Model {
         Model::ReentrantFenced,
     ];
 
-    /// Whether it has re-entries.
+    /// Whether the model allows re-entry.
     pub fn is_reentrant(self) -> bool {
         matches!(self, Model::Reentrant | Model::ReentrantFenced)
     }

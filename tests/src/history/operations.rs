@@ -22,14 +22,14 @@ pub struct Operation {
     pub start: u64,
     /// The latest time at which it took effect.
     pub end: u64,
-    /// It may not have happened at all.
+    /// Whether the operation may not have happened at all.
     pub is_optional: bool,
 }
 
 /// What an operation does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Takes the lock, or enters it once more. With this fencing token, if that is known.
+    /// Acquires or re-enters the lock, with the fencing token if it is known.
     Acquire(Option<u64>),
     /// Releases the innermost hold.
     Release,
@@ -37,7 +37,7 @@ pub enum Action {
     Lose,
 }
 
-/// The end of an operation that got no reply.
+/// The end time of an operation that got no reply.
 pub(super) const NEVER: u64 = u64::MAX;
 
 impl History {
@@ -91,10 +91,10 @@ struct Client {
     open: Option<Operation>,
     /// The re-entry depth that the client knows of.
     depth: usize,
-    /// The last time when the lease was seen valid, or else the start of the acquire. The time of
-    /// the reply proves nothing, because the process may have been paused before it recorded it.
+    /// The last time at which the lease was seen valid, or else the start of the acquire. The time
+    /// of the reply is not used, because the process may have been paused before recording it.
     valid: u64,
-    /// Since when it may hold the lock without knowing it.
+    /// The time since which the client may hold the lock without knowing it.
     unknown_since: Option<u64>,
 }
 
@@ -163,8 +163,8 @@ impl Client {
         }
     }
 
-    /// The earliest time at which the lease can have ended. That is never before its last re-entry
-    /// began.
+    /// The earliest time at which the lease can have ended. It is never before the client's last
+    /// operation began.
     fn held_until(&self) -> u64 {
         self.operations
             .last()
@@ -195,7 +195,8 @@ impl Client {
         self.unknown_since.get_or_insert(operation.start);
     }
 
-    /// A hold that unknown operations may have left behind is lost by `end`.
+    /// An operation with an unknown outcome may have left the lock held. This adds an optional loss
+    /// of that hold, no later than `end`.
     fn settle(&mut self, end: u64) {
         if self.depth == 0
             && let Some(start) = self.unknown_since.take()

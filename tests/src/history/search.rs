@@ -15,7 +15,7 @@ pub enum Judgement {
     Refused {
         /// The length of the longest valid prefix.
         reached: usize,
-        /// The operation that had to come next there, and why it could not.
+        /// The operation that had to follow that prefix, and why the model rejected it.
         because: String,
     },
     /// The search has reached its limit of steps.
@@ -25,15 +25,15 @@ pub enum Judgement {
 /// A state of the search: the operations that have happened, and the lock's state.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct Node {
-    /// All operations before this one have happened, or are optional.
+    /// All operations before this index have happened, or are optional.
     first: usize,
-    /// Of those after it, these have happened.
+    /// The operations after `first` that have happened.
     further: Vec<usize>,
-    /// Optional ones before it, that have not happened and still may.
+    /// The optional operations before `first` that may still happen.
     waiting: Vec<usize>,
     /// The latest start of an operation that has happened. Later operations must end after it.
     reached: u64,
-    /// How many have happened.
+    /// The number of operations that have happened.
     count: usize,
     state: State,
 }
@@ -56,7 +56,7 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
         if open.iter().all(|index| operations[*index].is_optional) {
             return Judgement::Allowed;
         }
-        // What ends first is tried first: it comes last on the stack.
+        // Push in reverse order, so that the operation with the earliest end is tried first.
         for index in open.into_iter().rev() {
             steps += 1;
             if steps > most_steps {
@@ -84,8 +84,8 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
     }
 }
 
-/// The operations that may come next, sorted by their end. None of them starts after a pending
-/// operation must have ended.
+/// Returns the operations that may come next, sorted by their end. An operation cannot come next if
+/// it starts after a pending one has ended.
 fn open(operations: &[Operation], node: &Node) -> Vec<usize> {
     let mut must_be_over = u64::MAX;
     let mut open = node.waiting.clone();

@@ -82,7 +82,8 @@ fn all_models_allow_valid_histories() {
     ] {
         assert_allowed(lines);
     }
-    // An unknown acquire may also have succeeded. Only the search can tell.
+    // An acquire with an unknown outcome may have succeeded, so its release is valid. The fast
+    // checks cannot handle this case, so `assert_allowed` is not used.
     assert_eq!(refused_by("1 a acquire; 2 a acquire-unknown; a releases 3-4"), []);
 }
 
@@ -94,7 +95,7 @@ fn all_models_reject_concurrent_holders() {
         // `a` still sees its lease valid after the grant to `b`.
         "a acquires 1-2 10; 9 a valid; b acquires 3-4 11",
         "a acquires 1-2 10; 8 a valid; 9 a lost; b acquires 4-5 11; b releases 6-7",
-        // The end of a re-entry has freed the lock.
+        // `b` gets the lock when `a` has released only its re-entry.
         "a acquires 1-2 10; a acquires 3-4 10; a releases 5-6; b acquires 7-8 11; a releases 9-10; b releases 11-12",
         // An unknown release cannot take effect before it began.
         "a acquires 1-2 10; 5 a release; 6 a release-unknown; b acquires 3-4 11; b releases 7-8",
@@ -104,7 +105,7 @@ fn all_models_reject_concurrent_holders() {
         "a releases 1-2",
     ] {
         assert_eq!(refused_by(lines), Model::ALL, "{lines}");
-        // Without a release, `b` has not certainly held the lock for any time.
+        // The overlap check only sees a hold of `b` that has a release.
         if lines.contains("b releases") {
             assert!(cores_do_not_overlap(&history(lines)).is_err(), "{lines}");
         }
@@ -115,7 +116,7 @@ fn all_models_reject_concurrent_holders() {
 fn owner_aware_models_reject_release_by_other_client() {
     for lines in [
         "a acquires 1-2 10; b releases 3-4; c acquires 5-6 11",
-        // With a plain mutex, the unknown acquire may come after `a` has released for `b`.
+        // `Mutex` allows these: `a` releases the hold of `b`, and then its unknown acquire succeeds.
         "1 a acquire; 2 a acquire-unknown; a releases 7-8; b acquires 3-4 10; b releases 9-10",
         "1 a acquire; 2 a acquire-unknown; a acquires 3-4 10; a releases 7-8; b acquires 5-6 11; b releases 9-10",
     ] {
@@ -178,7 +179,7 @@ fn random_history(random: &mut fastrand::Rng, holds: u64, disorder: u64) -> Hist
         lines.push((released, format!("{client} release")));
         lines.push((end, format!("{client} release-ok")));
         *free = end;
-        // The next one may come as soon as the release has begun.
+        // The next acquire may succeed as soon as this release has begun.
         now = if random.u64(..10) < disorder {
             released - 1
         } else {

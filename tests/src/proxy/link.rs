@@ -17,11 +17,11 @@ struct Link {
     /// Connections are counted from 1.
     number: usize,
     lose_next_reply: AtomicBool,
-    /// The server gets nothing more. Its earlier replies still arrive.
+    /// If true, no more requests are forwarded. Earlier replies are still delivered.
     is_cut: AtomicBool,
 }
 
-/// Ends when one side has closed and all that it sent has arrived; both are closed then.
+/// Forwards traffic until one side has closed and all its bytes are delivered. Then closes both sides.
 pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared) {
     let upstream = *shared.upstream.lock().unwrap();
     let Ok(server) = TcpStream::connect(upstream).await else {
@@ -40,7 +40,7 @@ pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared
         () = requests(from_client, to_server, &link, shared) => {}
         () = replies(from_server, to_client, &link, shared) => {}
     }
-    // The client gave up on a slow server, so the reply is lost before it was sent.
+    // The client closed the connection before the reply that was to be dropped. Count it as lost.
     if link.lose_next_reply.into_inner() {
         shared.lost.fetch_add(1, Ordering::SeqCst);
     }
@@ -129,15 +129,15 @@ async fn read<'a>(from: &mut OwnedReadHalf, buffer: &'a mut [u8]) -> Option<&'a 
 }
 
 async fn write(to: &mut OwnedWriteHalf, bytes: &[u8]) {
-    // What a closed peer has sent may still be in flight. The other direction delivers it, and then
-    // ends the connection.
+    // Ignore the error, because the closed peer's last bytes may still be in flight. The other
+    // direction delivers them, and then ends the connection.
     let _peer_has_closed = to.write_all(bytes).await;
 }
 
 /// Waits for the time at which the next bytes arrive. `None` is the end of the stream.
 async fn arrive(next: Option<(Instant, Option<Vec<u8>>)>) -> Option<Vec<u8>> {
     let (arrival, bytes) = next?;
-    // Even a sleep until now lasts until the timer's next tick.
+    // Skip a sleep that is already due, because it would still last until the timer's next tick.
     if arrival > Instant::now() {
         tokio::time::sleep_until(arrival).await;
     }

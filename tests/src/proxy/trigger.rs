@@ -3,18 +3,18 @@
 /// Triggers a fault at the n-th request that contains some bytes.
 #[derive(Debug)]
 pub(super) struct Trigger {
-    /// How many such requests are still to come, this one included.
+    /// The number of matching requests that remain, including the one that gets the fault.
     left: usize,
     bytes: Vec<u8>,
     pub(super) fault: Fault,
 }
 
-/// The fault.
+/// What happens to the selected request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// Cuts the connection instead of forwarding the reply.
     LoseReply,
-    /// The same, and freezes the proxy.
+    /// Like `LoseReply`, and also freezes the proxy.
     LoseReplyAndFreeze,
     /// Freezes the proxy before it forwards the request.
     FreezeBefore,

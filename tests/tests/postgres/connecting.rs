@@ -54,7 +54,7 @@ fn invalid_url_error_names_part_and_hides_password() {
 }
 
 #[tokio::test]
-async fn login_works_by_url_socket_or_callback_and_errors_name_cause() {
+async fn each_login_method_works_and_failures_name_their_cause() {
     let server = PostgresServer::start();
     let pooler = PgBouncer::to(&server);
     server.sql("CREATE ROLE guarded LOGIN PASSWORD 'a@b' IN ROLE shop");

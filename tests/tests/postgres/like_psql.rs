@@ -1,5 +1,5 @@
-//! A URL means what it means to `psql`. Both clients get the same URL, variables and files, and the
-//! server's log tells who has logged in, to which database, and with which version of TLS.
+//! Checks that the manager reads a URL as `psql` does. Both get the same URL, variables and files.
+//! The server's log then shows the user, database and TLS version of each login.
 //!
 //! A case is a URL, optionally preceded by variables. In it, `postgres://…` stands for [`URL`], `~`
 //! for the home directory, `:P` and `=PORT` for the port, and `=SOCKET` for the socket's directory.
@@ -153,7 +153,7 @@ impl Setup {
         }
     }
 
-    /// Compares the modes that verify something. Returns the strongest that connects.
+    /// Returns the strongest `sslmode` that connects, and asserts that both clients agree on it.
     #[track_caller]
     fn strongest_mode(&self, host: &str, root: &str) -> &'static str {
         let url = URL.replace("localhost", host) + "?hostaddr=127.0.0.1&channel_binding=require";
@@ -525,7 +525,7 @@ fn root_certificate_forces_verified_tls_unlike_psql() {
     let connects = |case: String| assert_says(&setup.manager(&case).unwrap(), "SSL enabled");
     let fails = |case: String, reason| assert_says(&setup.manager(&case).unwrap_err(), reason);
     for variables in ["PGSSLMODE=disable", "PGSSLMODE=verify-ca PGSSLROOTCERT=~/ca.crt"] {
-        // A second argument is the authority for `LockManagerBuilder::tls`.
+        // The root certificate is given in the URL, or as a second argument for `LockManagerBuilder::tls`.
         for root in ["?sslrootcert=~", " ~"] {
             connects(format!("{variables} {named}{root}/ca.crt"));
             fails(format!("{variables} {named}{root}/other.crt"), "not trusted");
@@ -565,7 +565,7 @@ fn root_certificate_forces_verified_tls_unlike_psql() {
     }
     setup.both_connect(&["PGHOST=SOCKET PGSSLROOTCERT=~/ca.crt postgres://shop@:P/shop"]);
 
-    // Another spelling does not weaken `sslmode`.
+    // An alias of `sslmode`, such as `ssl=true`, must not weaken the verification.
     for query in [
         "sslmode=verify-full&ssl=true",
         "sslmode=verify-full&requiressl=1",

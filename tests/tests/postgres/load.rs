@@ -52,7 +52,7 @@ async fn uncontended_call_uses_fast_path_procedure() {
 }
 
 #[tokio::test]
-async fn large_batch_matches_single_requests_without_table_scan() {
+async fn batch_gives_same_replies_as_single_requests_without_table_scan() {
     let database = TestDatabase::new();
     let (locks, other) = (connect(&database.url()).await, connect(&database.url()).await);
     let mut guards = Vec::new();
@@ -96,7 +96,7 @@ async fn large_batch_matches_single_requests_without_table_scan() {
         acquire(r#""lock:from", "lock:to""#, "exclusive"),
         acquire(r#""lock:to""#, "exclusive"),
     ];
-    // Plans are made while the tables are nearly empty, and are used when they are not.
+    // This session makes its query plans on nearly empty tables, and reuses them on full ones.
     let client = session(&database.url(), "").await;
     let effect = async |batches: &[String]| {
         client
@@ -132,7 +132,7 @@ async fn large_batch_matches_single_requests_without_table_scan() {
     let (replies, rows_read, _) = effect(&together).await;
     assert!((1..1_000).contains(&rows_read), "{rows_read}");
     assert_eq!(replies, effect(&requests).await.0);
-    // Only grants wait for the disk.
+    // Only a batch with grants commits synchronously.
     let grants: Vec<_> = (0..8).map(|id| acquire(&format!(r#""{id}a""#), "exclusive")).collect();
     assert_eq!(effect(&[grants.join(",")]).await.2, "on");
     assert_eq!(effect(&[vec![release("plain", 0); 8].join(",")]).await.2, "off");
@@ -155,10 +155,9 @@ async fn statements_are_pipelined_at_high_latency() {
     .await;
 }
 
-/// A request that is sent while a short body runs would be refused, and the waiter would need a
-/// second one.
+/// The waiter must not poll while a short body runs. That request would be refused, and need a retry.
 #[tokio::test]
-async fn distant_waiter_behind_short_body_sends_one_request() {
+async fn waiter_sends_one_request_at_high_latency() {
     const CALLS: usize = 30;
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(100));
@@ -172,9 +171,9 @@ async fn distant_waiter_behind_short_body_sends_one_request() {
     assert!((CALLS..CALLS * 3 / 2).contains(&acquires), "{acquires}");
 }
 
-/// All waiters are notified when the `LISTEN` connection opens, long before their turn to poll.
+/// Opening the `LISTEN` connection wakes all waiters. That must not cause extra requests later.
 #[tokio::test]
-async fn multi_key_waiter_ignores_notification_from_before_its_turn() {
+async fn multi_key_waiter_ignores_stale_notification() {
     const CALLS: usize = 16;
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(60));
@@ -232,7 +231,7 @@ async fn old_snapshot_causes_warning_but_no_long_scan() {
     )
     .await;
     for _ in 0..2 {
-        // Simulate the dead rows that this many uses leave, and some of their transaction ids.
+        // Simulate `USES` earlier acquires: leave their dead rows, and use up some transaction ids.
         server.sql(&format!(
             "INSERT INTO distributed_lock.holder SELECT 'lock:a', gen_random_uuid(), '', 'exclusive', \
              distributed_lock.epoch_us(now()), 1, false, now() FROM generate_series(1, {USES}); DELETE FROM distributed_lock.holder"
@@ -290,6 +289,6 @@ async fn dropping_default_manager_guard_closes_all_connections() {
     }
     drop(guard);
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
-    // Blocks the runtime, because a test's runtime need not run again after the test.
+    // Block the runtime here, because the connections must close without its help.
     lock_tests::eventually_blocking("no connections", TIMEOUT, || database.sql(connections) == "0");
 }

@@ -1,5 +1,5 @@
-//! A tied transaction may stay open after its lease has ended. The calls that it blocks must name
-//! it, because they may be running inside that same transaction.
+//! A tied transaction may stay open after its lease has ended, and block other calls. Their errors
+//! must name the transaction, because a blocked call may be running inside it.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Transaction {
         tie(&self.client, &current().unwrap()).await.unwrap();
     }
 
-    /// Fails if the transaction was aborted, in which case `COMMIT` alone would report success.
+    /// Commits, and panics if the transaction was aborted. `COMMIT` alone would report success then.
     async fn commit(&self) {
         self.client.batch_execute("SELECT 1; COMMIT").await.unwrap();
     }
@@ -61,8 +61,8 @@ async fn book_or_fail(locks: &LockManager, transaction: &Transaction) -> Result<
     Ok(())
 }
 
-/// Returns an empty recorder. Also installs a global subscriber, because `tracing` would cache the
-/// event as disabled if a test without a subscriber reached it first.
+/// Returns an empty recorder. A global subscriber is installed too, or `tracing` could cache the
+/// event as disabled when another test reaches it first.
 fn new_traces() -> Traces {
     Traces::of_process();
     Traces::default()
@@ -236,7 +236,7 @@ async fn conflict_never_names_unrelated_transaction() {
 }
 
 #[tokio::test]
-async fn hold_at_least_does_not_hide_open_transaction() {
+async fn conflict_names_open_transaction_despite_hold_at_least() {
     each_way(async |fixture| {
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
         let request = || locks.lock("a").ttl(LONG).hold_at_least(2 * LONG);
@@ -262,7 +262,7 @@ async fn book_or_skip(locks: &LockManager, transaction: &Transaction) -> Result<
 }
 
 #[tokio::test]
-async fn skipped_second_call_warns_at_once() {
+async fn call_skipped_because_of_open_transaction_warns_at_once() {
     each_way(async |fixture| {
         let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
         assert_eq!(book_or_skip(locks, &transaction).await.unwrap(), Some(()));

@@ -1,4 +1,4 @@
-//! What operators do beside running services: open transactions, failovers, and short-lived roles.
+//! Operators' actions during normal operation: open transactions, failovers, and short-lived roles.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn open_transaction_on_lock_rows_delays_no_other_key() {
         "DELETE FROM holder",
         "DELETE FROM holder; DELETE FROM waiter",
         "SELECT FROM waiter FOR KEY SHARE",
-        // The row's `xmax` is then the id of a multixact, which here is that of an old transaction.
+        // This makes the row's `xmax` a multixact id, which can be mistaken for an old transaction id.
         &format!(
             "SELECT FROM holder FOR UPDATE; SAVEPOINT later; {}",
             "ROLLBACK TO later; DELETE FROM holder;".repeat(9)
@@ -144,7 +144,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
         job("state_at < now()") == "t"
     })
     .await;
-    // This is what the next poll of any worker does.
+    // Expire jobs, as the next poll of any worker would.
     let poll = "ROLLBACK; SET search_path = distributed_lock; SELECT expire_jobs('{}', 'lock:', now())";
     operator.batch_execute(poll).await.unwrap();
     assert_eq!(job("state, stalls"), "running|0");
@@ -153,7 +153,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
 }
 
 #[tokio::test]
-async fn idle_worker_leaves_demoted_primary() {
+async fn idle_worker_reconnects_to_new_primary_after_failover() {
     let (old, new) = (PostgresServer::start(), PostgresServer::start());
     let address = Proxy::to_port(old.port());
     let locks = connect(&old.url_at(address.port())).await;
@@ -201,7 +201,7 @@ async fn one_sweep_deletes_all_old_horizons() {
 }
 
 #[tokio::test]
-async fn next_role_takes_over_schema_created_by_dropped_role() {
+async fn locks_work_after_role_that_created_schema_is_dropped() {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE monday LOGIN IN ROLE shop; CREATE ROLE tuesday LOGIN IN ROLE shop");
     server.sql("GRANT CREATE ON DATABASE shop TO monday");
@@ -212,7 +212,8 @@ async fn next_role_takes_over_schema_created_by_dropped_role() {
     let locks = builder.credentials(credentials).connect().await.unwrap();
     hold(&locks, "job").await.release().await.unwrap();
     *role.lock().unwrap() = "tuesday";
-    // This fails if the role owns anything. Its connections stay open, without a permission.
+    // `DROP ROLE` fails if the role owns anything. The role's connections stay open, but lose their
+    // permissions.
     server.sql("REVOKE ALL ON DATABASE shop FROM monday; DROP ROLE monday");
     hold(&locks, "job").await.release().await.unwrap();
 }

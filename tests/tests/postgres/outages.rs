@@ -36,7 +36,7 @@ async fn lease_survives_crash_although_role_commits_asynchronously() {
 }
 
 #[tokio::test]
-async fn hung_server_is_unavailable_in_time_and_keeps_no_lock() {
+async fn call_to_hung_server_times_out_and_leaves_no_lock() {
     each_way_to_own_server(async |server, url| {
         let locks = connect(url).await;
         let guard = locks.lock("a").ttl(SECOND).acquire().await.unwrap();
@@ -191,7 +191,7 @@ async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     let database = lock_test_postgres::TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
-    // Turn every release into a no-op, so that the lock of the lost reply stays.
+    // Make releases do nothing, so that the lock stays held after the reply to its acquire is lost.
     database.sql("CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb RETURN NULL::jsonb");
     database.sql(
         "CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(INOUT batch text, lock_name text, released uuid, \
@@ -202,8 +202,8 @@ async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     unavailable(&locks).await;
 }
 
-/// Closing the connection after the first statement's error would leave the outcome of the second
-/// one unknown, so it could not be retried.
+/// The connection must stay open after the first statement fails. Otherwise the outcome of the
+/// pipelined write would be unknown, and it could not be retried.
 #[tokio::test]
 async fn write_survives_lock_timeout_of_previous_statement() {
     let database = TestDatabase::new();
@@ -223,8 +223,8 @@ async fn write_survives_lock_timeout_of_previous_statement() {
     assert!(released.unwrap());
 }
 
-/// A request gives up after a second if another one for its key is still running, for example
-/// because the disk has stalled. An admin operation must retry it.
+/// A request times out after a second behind another request for the same key, for example on a
+/// stalled disk. Admin operations must then retry.
 #[tokio::test]
 async fn admin_operations_outlast_slow_request_for_same_key() {
     each_way(async |fixture| {
@@ -256,7 +256,7 @@ async fn lost_reply_retries_reads_but_not_forced_release() {
     assert!(locks.inspect("a").await.unwrap().is_some());
     proxy.lose_reply_to("\"list\"");
     assert_eq!(locks.holders("").next().await.unwrap().unwrap().key().as_str(), "a");
-    // A second request could release the next holder.
+    // A forced release is not retried, because the retry could release the next holder's lock.
     proxy.lose_reply_to("\"force_release\"");
     assert!(locks.force_release("a").await.unwrap_err().is_unavailable());
     proxy.assert_lost_replies(3).await;

@@ -29,7 +29,7 @@ async fn enqueue(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket)
 }
 
 #[tokio::test]
-async fn job_runs_only_after_commit_and_delays_no_other() {
+async fn uncommitted_job_neither_runs_nor_delays_other_jobs() {
     each_way(async |fixture| {
         let (locks, sent) = (fixture.another_manager(), Sent::default());
         let scene = async {
@@ -88,7 +88,7 @@ fn error_explains_why_job_cannot_be_prepared() {
 }
 
 #[test]
-fn future_other_than_one_direct_call_is_rejected() {
+fn prepared_job_must_be_exactly_one_direct_call() {
     let (locks, sent) = (
         LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap(),
         Sent::default(),

@@ -29,7 +29,7 @@ async fn holder_commits_and_renews_at_every_isolation_level() {
 }
 
 #[tokio::test]
-async fn takeover_of_one_key_prevents_commit_despite_ignored_error() {
+async fn transaction_cannot_commit_after_one_key_is_taken_over() {
     each_way(async |fixture| {
         sql(&fixture, TABLE);
         for (level, taken) in LEVELS.into_iter().zip(["b", "a", "c"]) {
@@ -55,7 +55,7 @@ async fn takeover_of_one_key_prevents_commit_despite_ignored_error() {
 }
 
 #[tokio::test]
-async fn tied_transaction_keeps_lock_however_lease_ends() {
+async fn open_tied_transaction_keeps_lock_after_lease_ends() {
     each_way(async |fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         for end in ["release", "force", "expiry"] {
@@ -90,7 +90,7 @@ async fn idle_tied_transaction_is_ended_after_one_ttl() {
 }
 
 #[tokio::test]
-async fn tie_keeps_shorter_idle_timeout_and_affects_no_later_transaction() {
+async fn tie_only_lowers_idle_timeout_for_its_own_transaction() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
         for (setting, expected) in [
@@ -134,7 +134,7 @@ async fn previous_holder_in_same_process_cannot_tie() {
 }
 
 #[tokio::test]
-async fn tie_without_postgres_lease_explains_fix() {
+async fn tie_without_postgres_lease_fails_with_helpful_error() {
     assert_says(&Tie::current().unwrap_err(), "in the annotated function");
     let tie = LockManager::in_memory()
         .lock("a")

@@ -1,4 +1,4 @@
-//! `Tie::with_result`: the effect and the result are committed together, or neither is.
+//! `Tie::with_result` commits the transaction's writes and the cached result together.
 
 use lock_runtime::postgres::Tie;
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use crate::support::*;
 
-/// Stores `receipt` in the open transaction, runs `then`, and returns `returned`.
+/// Stores [`RECEIPT`] as the result in a transaction, runs the SQL in `then`, and returns `returned`.
 #[distributed_lock(key = "payment", on_conflict = "retry", once = "1h", fingerprint = [cents], manager = locks)]
 async fn pay(
     locks: &LockManager,
@@ -51,7 +51,7 @@ async fn committed_result_is_cached_whatever_body_returns() {
 }
 
 #[tokio::test]
-async fn transaction_that_outlasts_body_decides_whether_result_is_cached() {
+async fn result_is_cached_only_if_open_transaction_later_commits() {
     each_way(async |fixture| {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
         for (end, is_stored) in [("ROLLBACK", false), ("COMMIT", true)] {

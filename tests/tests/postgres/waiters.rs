@@ -27,7 +27,7 @@ async fn processes_acquire_in_arrival_order() {
 }
 
 #[tokio::test]
-async fn burst_of_one_process_precedes_later_burst_of_another() {
+async fn waiters_of_two_processes_acquire_in_arrival_order() {
     let fixture = Fixture::postgres().await;
     let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
     for locks in [fixture.manager(), fixture.another_manager()] {
@@ -36,8 +36,8 @@ async fn burst_of_one_process_precedes_later_burst_of_another() {
             calls.push(spawn(async move { call.await.unwrap().fence() }));
         }
         until_waiting(fixture.manager(), "a", calls.len() as u64).await;
-        // A call's position is its start, as estimated from the arrival of its request. A busy
-        // machine delays requests, so leave a gap between the bursts.
+        // The server estimates when a call began from the arrival of its request. A busy machine
+        // delays requests, so leave a gap between the bursts.
         tokio::time::sleep(SECOND).await;
     }
     drop(guard);
@@ -46,13 +46,12 @@ async fn burst_of_one_process_precedes_later_burst_of_another() {
 }
 
 #[tokio::test]
-async fn killed_waiters_lose_their_positions_together() {
+async fn positions_of_killed_waiters_expire_concurrently() {
     each_way(async |fixture| {
         let guard = hold(fixture.manager(), "a").await;
         let waiters = [(); 5].map(|()| {
             let mut child = command(env!("CARGO_BIN_EXE_test-child"));
-            // The ttl is short, because the server may run the last request of a killed process
-            // after the release, and grant it.
+            // Use a short ttl, because the server may still grant a killed process's last request.
             child.args(["lock", "hold", fixture.url(), "a", "1000"]);
             Piped::spawn(child)
         });
@@ -63,8 +62,8 @@ async fn killed_waiters_lose_their_positions_together() {
     .await;
 }
 
-/// Returns the median time from a release to the waiter's grant. The waiter's backoff is too long
-/// to help.
+/// Returns the median time from a release to the waiter's grant. A long backoff keeps the waiter
+/// from finding the lock free by retrying.
 async fn delay(fixture: &Fixture, waiter: &LockManager) -> Duration {
     let mut delays = Vec::new();
     for _ in 0..5 {

@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(1);
 /// The key of the lock, and of the counter, that half of all tasks use.
 const HOT: &str = "one";
 
-/// The process of `src/bin/test-child/lock.rs`.
+/// A child process that runs `src/bin/test-child/lock.rs`.
 struct Child(Piped);
 
 impl Child {
@@ -83,7 +83,7 @@ fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
             continue;
         };
         workers[holder].pause();
-        // Read twice, so that a write that the worker sent before the pause has arrived.
+        // Check twice, in case the worker sent its write just before the pause.
         let unchanged = |counter: Counter| counter.stage == "read" && counter.process == now.process;
         if unchanged(resource.look(HOT)) && unchanged(resource.look(HOT)) {
             return holder;

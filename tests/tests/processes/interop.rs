@@ -1,5 +1,5 @@
-//! With an empty namespace, our locks and those of clients that follow the Redis documentation's
-//! pattern exclude each other.
+//! Other clients that use the lock pattern from the Redis documentation. With an empty namespace,
+//! their locks and ours exclude each other.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -17,12 +17,12 @@ async fn without_namespace() -> (RedisServer, LockManager) {
     (server, builder.connect().await.unwrap())
 }
 
-/// <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>: `SET key token NX PX`.
+/// Acquires as described in <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>.
 fn plain_acquire(server: &RedisServer, key: &str, token: &str, ttl: &str) -> bool {
     server.cli(&["SET", key, token, "NX", "PX", ttl]) == "OK"
 }
 
-/// Compares and deletes, as on the same page.
+/// Releases with the documented script, which deletes the key only if it has this token.
 fn plain_release(server: &RedisServer, key: &str, token: &str) -> bool {
     let script = r#"if redis.call("get",KEYS[1]) == ARGV[1] then
         return redis.call("del",KEYS[1])
@@ -219,7 +219,8 @@ async fn node_redlock_neither_extends_nor_releases_our_lock() {
     let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").ttl(LONG).acquire().await.unwrap();
-    // The script redirects a lock of its own to our key.
+    // node-redlock can only extend or release a lock object. So acquire another key, and point that
+    // object at our key.
     let held = "const held = await redlock.acquire(['another'], 60000); held.resources = key;\n\
         const refused = [];\n\
         await held.extend(600000).catch(() => refused.push('extend'));\n\

@@ -71,7 +71,8 @@ async fn kill_a_replica_in_each_tick(topology: Topology) {
     let first = wait_for(true, 0).tick + 2;
     let mut killed = HashMap::new();
     for tick in first..first + ticks {
-        // Kill the running replica during its run, after its run, or kill another replica.
+        // Alternate between killing the running replica mid-run, killing it after its run, and
+        // killing an idle one.
         let running = wait_for(tick % 3 == 1, tick).pid;
         let is_victim = |replica: &Owned| (replica.id() == running) == (tick % 3 != 2);
         let victim = replicas.iter().position(is_victim).unwrap();
@@ -108,8 +109,8 @@ async fn each_tick_succeeds_once_on_postgres() {
 async fn replicas_in_different_time_zones_follow_one_cron_schedule() {
     let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(40)).await;
     let log = tempfile::NamedTempFile::new().unwrap();
-    // The schedule matches each second of this and the next UTC hour. In each replica's local time,
-    // those hours are far away.
+    // The schedule matches every second of this UTC hour and the next. A replica that used its
+    // local time would never run.
     let hour = UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600;
     let expression = format!("* * {},{} * * *", hour % 24, (hour + 1) % 24);
     let mut replicas = Vec::from(["PST8", "NPT-5:45", "NZST-12"].map(|zone| {
@@ -121,7 +122,7 @@ async fn replicas_in_different_time_zones_follow_one_cron_schedule() {
         Owned::spawn(command)
     }));
 
-    // A replica is killed after its second run, so that each has to take over.
+    // Each replica is killed after its second run, so the others must take over.
     eventually_blocking("each replica has run the job", Duration::from_secs(60), || {
         let lines = read_log(log.path());
         replicas.retain(|replica| lines.iter().filter(|line| line.pid == replica.id()).count() < 2);

@@ -19,7 +19,7 @@ async fn correct_stores_pass_despite_latency_or_rounded_ttl() {
 }
 
 #[tokio::test]
-async fn store_with_minimum_ttl_passes_given_that_limit() {
+async fn store_with_minimum_ttl_passes_check_with_min_ttl() {
     let store = FullStore(TestStore::with_quirk(Quirk::HasMinTtl));
     check_with_min_ttl(MIN_TTL, async || store.clone()).await.unwrap();
 }

@@ -88,7 +88,7 @@ async fn failing_calls_in_outage_send_only_one_acquire() {
             .iter()
             .all(|call| call.as_ref().is_err_and(|error| error.is_unavailable()))
     );
-    // The circuit breaker's probes have keys of their own.
+    // Ignore the circuit breaker's probes, which use other keys.
     let is_for_key = |(method, token): &&(_, String)| *method == Method::Acquire && !token.contains("\tprobe\t");
     assert_eq!(store.state().requests.iter().filter(is_for_key).count(), 1);
 }
@@ -123,7 +123,7 @@ async fn acquire_arriving_after_its_release_is_released_again() {
     let locks = manager(&store).await;
     let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
     guard.release().await.unwrap();
-    // The late request draws the second fencing token, so a probe sees a gap.
+    // The late request uses up a fencing token. Acquire other keys until their tokens show that gap.
     let mut expected = 1;
     eventually("the late request has arrived", TIMEOUT, async || {
         expected += 1;
@@ -150,7 +150,7 @@ async fn failed_release_is_retried_and_not_reported_as_loss() {
 }
 
 #[tokio::test]
-async fn lease_on_slow_store_counts_from_its_request() {
+async fn lease_deadline_counts_from_request_on_slow_store() {
     let store = TestStore::with_rtt(ms(1_200));
     let guard = manager(&store).await.lock("a").ttl(ms(12_000)).acquire().await.unwrap();
     assert!(guard.lease().remaining() <= ms(10_800));
@@ -186,7 +186,7 @@ async fn unpolled_release_does_not_block_its_key() {
     assert!(next.unwrap().is_some());
 }
 
-/// The repeated releases after a lost reply end with the ttl, so they do not help here.
+/// The grant arrives after the ttl, when the retries of its release have already stopped.
 #[tokio::test]
 async fn slow_grant_is_released_when_it_arrives() {
     let store = TestStore::default();
@@ -217,7 +217,7 @@ async fn shutdown_releases_held_locks_and_late_grants() {
     assert_eq!([store.remaining("held"), store.remaining("late")], [None, None]);
 }
 
-/// A store may share a connection pool with the application.
+/// The store may share a connection pool with the application, so its runtime must keep running.
 #[tokio::test]
 async fn runtime_of_store_outlives_manager() {
     let store = TestStore::default();
@@ -272,7 +272,7 @@ impl LockStore for Sharded {
 }
 
 #[tokio::test]
-async fn few_probes_on_dead_shard_keep_circuit_breaker_closed() {
+async fn one_dead_shard_does_not_open_circuit_breaker() {
     let locks = manager(&Sharded::default()).await;
     let failed = locks.lock("dead").wait(ms(5_500)).acquire().await;
     assert!(failed.unwrap_err().is_unavailable());
@@ -280,7 +280,7 @@ async fn few_probes_on_dead_shard_keep_circuit_breaker_closed() {
 }
 
 #[tokio::test]
-async fn hanging_renewals_cost_no_other_lease() {
+async fn hanging_renewals_do_not_affect_other_leases() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let acquire = async |number: usize| {

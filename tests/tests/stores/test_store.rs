@@ -83,7 +83,7 @@ pub(crate) struct State {
     /// The ttl of each key's last grant.
     ttls: HashMap<String, Duration>,
     quirk: Option<Quirk>,
-    /// Half of it passes before a request takes effect.
+    /// The round-trip time. A request takes effect after half of it.
     pub(crate) rtt: Duration,
     /// Each fault, with the number of requests that it still affects.
     faults: HashMap<Method, (Fault, usize)>,
@@ -95,11 +95,11 @@ pub(crate) struct State {
     pub(crate) requests: Vec<(Method, String)>,
 }
 
-/// Has only the three required methods.
+/// A store with only the three required methods.
 #[derive(Clone, Default)]
 pub(crate) struct TestStore(Arc<Mutex<State>>);
 
-/// Has the optional methods too.
+/// A store that also has the optional methods.
 #[derive(Clone, Default)]
 pub(crate) struct FullStore(pub(crate) TestStore);
 
@@ -221,7 +221,7 @@ impl TestStore {
 }
 
 impl State {
-    /// An expired lock is not deleted.
+    /// Whether a lock was granted, and all locks have been released. Expiry does not count as a release.
     pub(crate) fn has_granted_and_deleted_all(&self) -> bool {
         !self.counters.is_empty() && self.locks.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Waiting and crowds on a store, which has no wait queue.
+//! Many waiters on a custom store, which has no wait queue.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn call_does_not_reuse_refusal_from_before_its_start() {
+async fn new_call_does_not_fail_on_earlier_calls_refusal() {
     let store = TestStore::with_rtt(ms(400));
     let locks = manager(&store).await;
     store.try_acquire("a", "other", LONG).await.unwrap();
@@ -28,7 +28,7 @@ async fn call_does_not_reuse_refusal_from_before_its_start() {
 }
 
 #[tokio::test]
-async fn thousand_calls_for_separate_keys_succeed_at_80_ms() {
+async fn thousand_calls_for_separate_keys_succeed_on_slow_store() {
     let locks = manager(&TestStore::with_rtt(ms(80))).await;
     let call = async |number: u32| locks.lock(number.to_string()).wait(LONG).acquire().await.map(drop);
     let calls = within(ms(4_000), "the calls", join_all((0..1_000).map(call))).await;
@@ -36,7 +36,7 @@ async fn thousand_calls_for_separate_keys_succeed_at_80_ms() {
 }
 
 #[tokio::test]
-async fn each_waiter_gets_own_grant_with_own_ttl() {
+async fn waiter_never_gets_grant_with_shorter_ttl_than_requested() {
     let store = TestStore::with_rtt(ms(4));
     let locks = manager(&store).await;
     let inside = AtomicU32::new(0);
@@ -64,7 +64,7 @@ async fn each_waiter_gets_own_grant_with_own_ttl() {
 }
 
 #[tokio::test]
-async fn released_method_wakes_waiter_with_long_backoff() {
+async fn release_notification_wakes_waiter_with_long_backoff() {
     let store = FullStore::default();
     let guard = manager(&store).await.lock("a").acquire().await.unwrap();
     let request = manager(&store).await.lock("a").wait(LONG);
@@ -75,7 +75,7 @@ async fn released_method_wakes_waiter_with_long_backoff() {
 }
 
 #[tokio::test]
-async fn false_release_reports_cause_no_busy_loop() {
+async fn spurious_release_notifications_cause_no_busy_loop() {
     let store = FullStore(TestStore::with_quirk(Quirk::ReleasedReturnsAtOnce));
     let _guard = manager(&store).await.lock("a").acquire().await.unwrap();
     let started = std::time::Instant::now();
@@ -117,7 +117,7 @@ async fn busy_process_does_not_starve_another() {
 }
 
 #[tokio::test]
-async fn pause_for_other_processes_times_out_no_local_waiter() {
+async fn yielding_to_other_processes_does_not_time_out_local_waiters() {
     let locks = manager(&TestStore::default()).await;
     let stopwatch = Stopwatch::start();
     let worker = async || {

@@ -1,4 +1,4 @@
-//! The manifests: a reason for each dependency, and the oldest toolchain that can build them all.
+//! Checks the manifests: each dependency has a reason, and builds with our minimum Rust version.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{assert_none, read, root};
 
 #[test]
-fn every_dependency_has_its_reason_beside_it() {
+fn every_dependency_has_a_comment() {
     let manifest = read("Cargo.toml");
     let (_, dependencies) = manifest.split_once("[workspace.dependencies]\n").unwrap();
     let (dependencies, _) = dependencies.split_once("\n[").unwrap();
@@ -46,7 +46,7 @@ fn members_take_their_dependencies_from_the_workspace() {
 }
 
 #[test]
-fn no_dependency_needs_a_newer_rust_than_we_promise() {
+fn no_dependency_needs_newer_rust_than_our_minimum() {
     let metadata = metadata();
     let ours = ours();
     let packages = metadata["packages"].as_array().unwrap();
@@ -69,7 +69,7 @@ fn no_dependency_needs_a_newer_rust_than_we_promise() {
 }
 
 #[test]
-fn the_rust_that_we_promise_is_the_one_that_the_redis_crate_needs() {
+fn minimum_rust_version_matches_redis_crate() {
     let metadata = metadata();
     let packages = metadata["packages"].as_array().unwrap();
     let redis = packages
@@ -80,7 +80,7 @@ fn the_rust_that_we_promise_is_the_one_that_the_redis_crate_needs() {
 }
 
 #[test]
-fn every_member_promises_the_same_rust() {
+fn all_members_declare_same_rust_version() {
     let metadata = metadata();
     let members = metadata["packages"]
         .as_array()
@@ -95,7 +95,7 @@ fn every_member_promises_the_same_rust() {
 }
 
 #[test]
-fn without_the_feature_queue_nothing_of_it_is_needed() {
+fn queue_dependencies_are_absent_without_queue_feature() {
     const QUEUE: [&str; 4] = ["linkme", "serde", "serde_core", "serde_json"];
     assert_eq!(needed("macros,tls,queue", &QUEUE), QUEUE);
     assert_eq!(needed("macros,tls", &QUEUE), [""; 0]);
@@ -108,9 +108,9 @@ fn postgres_and_once_need_neither_redis_nor_the_job_queue() {
     assert_eq!(needed("macros,postgres,once", &PACKAGES), ["tokio-postgres"]);
 }
 
-/// A second provider in a program makes rustls panic there, whoever brought it.
+/// rustls panics if an application links two providers, so we must not add one unless asked.
 #[test]
-fn rustls_gets_a_crypto_provider_from_the_feature_that_names_it_only() {
+fn only_provider_features_add_crypto_provider() {
     const TLS: [&str; 3] = ["rustls", "ring", "aws-lc-rs"];
     assert_eq!(needed("default", &TLS), [""; 0]);
     assert_eq!(needed("tls", &TLS), ["rustls"]);
@@ -134,16 +134,15 @@ fn needed<'a>(features: &str, packages: &[&'a str]) -> Vec<&'a str> {
     packages.iter().copied().filter(named).collect()
 }
 
-/// From the root; or a bare path, without a version that could differ: under another name, or where
-/// only that keeps a dependency of the tests out of the package. Or a path without default
-/// features, which Cargo cannot turn off for an inherited dependency.
+/// Whether a dependency is inherited from the workspace, or is a path dependency that cannot be.
+/// That applies to a path without a version, and to one that turns off default features.
 fn declared_once(line: &str) -> bool {
     let is_path = line.contains(" path = ");
     line.contains("workspace = true")
         || is_path && (!line.contains("version") || line.contains("default-features = false"))
 }
 
-/// What `cargo metadata` says of the workspace and of what this platform needs of the lock file.
+/// Returns the output of `cargo metadata` for this platform.
 fn metadata() -> Value {
     let arguments = [
         "metadata",
@@ -166,7 +165,7 @@ fn metadata() -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Set by the cargo that runs the tests; the compiler of the same toolchain knows the platform.
+/// Returns the cargo that runs the tests.
 fn cargo() -> std::ffi::OsString {
     std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }
@@ -184,7 +183,7 @@ fn is_ours(package: &Value) -> bool {
     package["source"].is_null()
 }
 
-/// `[workspace.package] rust-version`.
+/// Returns the workspace's `rust-version`.
 fn ours() -> (u64, u64) {
     let manifest = read("Cargo.toml");
     let version = manifest
@@ -194,7 +193,7 @@ fn ours() -> (u64, u64) {
     version_of(version.trim_end_matches('"'))
 }
 
-/// The oldest Rust that a package declares; anything will do where it declares none.
+/// Returns a package's `rust-version`, or 0.0 if it declares none.
 fn needs(package: &Value) -> (u64, u64) {
     package["rust_version"].as_str().map_or((0, 0), version_of)
 }

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{File, assert_none, files, read};
 
-/// The rows of the picture in ARCHITECTURE.md, from the top. A name is a file or a folder, and a
-/// file belongs to the longest name that fits.
+/// Returns the layers in ARCHITECTURE.md, from the top. Each is a list of files and folders.
 fn layers() -> Vec<Vec<String>> {
     let document = read("ARCHITECTURE.md");
     let picture = document.split("```").nth(1).unwrap().lines().skip(1);
@@ -40,13 +39,13 @@ fn each_layer_imports_only_lower_layers() {
 }
 
 #[test]
-fn macros_leases_and_background_have_no_import_cycle() {
+fn macro_lease_and_background_modules_have_no_import_cycle() {
     for (folder, prefix) in [
         ("lock-macros/src", &[][..]),
         ("lock-runtime/src/lease", &["lease".to_owned()]),
         ("lock-runtime/src/background", &["background".to_owned()]),
     ] {
-        // A type of the folder itself is in its `mod.rs`.
+        // A capitalized name is a type in the folder's `mod.rs`.
         let name = |path: &[String]| match path.get(prefix.len()) {
             Some(name) if name.starts_with(char::is_lowercase) => name.clone(),
             Some(_) | None => "mod".to_owned(),
@@ -85,7 +84,7 @@ struct Source {
 
 struct Import {
     line: usize,
-    /// Behind `crate::`.
+    /// The segments after `crate::`.
     path: Vec<String>,
 }
 
@@ -107,7 +106,7 @@ fn source(file: &File) -> Source {
         .position(|line| line == "mod tests {")
         .unwrap_or(usize::MAX);
     let code = file.code().take_while(|(number, _)| *number <= tests);
-    // Such a line is in an inline module, and names the items of its own file.
+    // Skip an indented `use super::`, which is in an inline module and refers to the same file.
     let code = code.filter(|(_, line)| !(line.starts_with(' ') && line.contains("use super::")));
     let module = segments(module.trim_end_matches("/mod"), "/");
     Source {
@@ -158,7 +157,7 @@ fn segments(path: &str, between: &str) -> Vec<String> {
         .collect()
 }
 
-/// The index of a path's layer, and its name there.
+/// Returns the index of a path's layer, and the longest name in the layers that matches the path.
 fn place<'a>(layers: &'a [Vec<String>], path: &[String]) -> Option<(usize, &'a str)> {
     let names = layers
         .iter()

@@ -23,7 +23,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// A text file, by its path from the root.
+/// Reads a text file, by its path relative to the workspace's root.
 fn read(path: &str) -> String {
     let full = root().join(path);
     fs::read_to_string(&full).unwrap_or_else(|error| panic!("{}: {error}", full.display()))
@@ -31,7 +31,7 @@ fn read(path: &str) -> String {
 
 /// A file of the workspace.
 struct File {
-    /// From the root, with `/`.
+    /// The path relative to the workspace's root.
     path: String,
     text: String,
 }
@@ -41,14 +41,14 @@ impl File {
         self.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
     }
 
-    /// The lines that are no comment, with their numbers from 1.
+    /// Returns the lines that are not comments, numbered from 1.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.text.lines().enumerate().map(|(index, line)| (index + 1, line));
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 }
 
-/// All files below `folder` whose name ends so, sorted; never what is built or hidden.
+/// Returns the sorted files below `folder` with this ending. Skips `target` and hidden folders.
 fn files(folder: &str, ending: &str) -> Vec<File> {
     let mut paths = Vec::new();
     collect(&root().join(folder), ending, &mut paths);
@@ -81,7 +81,7 @@ fn collect(folder: &Path, ending: &str, paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// One failure for all findings, a line each.
+/// Fails if there are findings, and prints one on each line.
 fn assert_none(rule: &str, findings: impl IntoIterator<Item = String>) {
     let findings: Vec<_> = findings.into_iter().collect();
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));

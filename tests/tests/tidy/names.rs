@@ -5,7 +5,7 @@ use crate::{File, assert_none, files, read};
 #[test]
 fn the_macro_crate_names_neither_redis_nor_tokio() {
     let mut findings = Vec::new();
-    // Its own tests and the documentation's examples may run on anything.
+    // The crate's tests and comments may name them.
     for file in files("lock-macros/src", ".rs")
         .into_iter()
         .filter(|file| !file.is_under("lock-macros/src/tests"))
@@ -45,7 +45,7 @@ fn only_the_redis_backend_names_the_redis_crate() {
 }
 
 #[test]
-fn the_redis_client_names_no_claim() {
+fn redis_client_does_not_use_lock_types() {
     let files = files("lock-runtime/src/backend/redis/client", ".rs");
     assert!(files.len() > 5, "nothing was read");
     let findings = files.iter().flat_map(|file| {
@@ -61,7 +61,7 @@ fn at(file: &File, number: usize, line: &str) -> String {
     format!("{}:{number}: {}", file.path, line.trim())
 }
 
-/// `redis::` as the start of a path: no `:` (our module of that name) and no letter before it.
+/// Whether a path in the line starts with `redis::`. Our module `backend::redis` does not count.
 fn names_redis(line: &str) -> bool {
     line.match_indices("redis::").any(|(start, _)| {
         !line[..start].ends_with(|c: char| c == ':' || c == '_' || c.is_alphanumeric())
@@ -69,7 +69,7 @@ fn names_redis(line: &str) -> bool {
     })
 }
 
-/// The names in the section of a manifest that a user builds.
+/// Returns the names in a manifest's `[dependencies]`.
 fn dependency_names(manifest: &str) -> impl Iterator<Item = &str> {
     let mut in_dependencies = false;
     manifest.lines().filter_map(move |line| {
@@ -83,7 +83,7 @@ fn dependency_names(manifest: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn these_tests_see_what_they_look_for() {
+fn helpers_detect_redis_paths_and_dependencies() {
     assert!(names_redis("use redis::Client;"));
     assert!(names_redis("fn f(_: &redis::RedisError)"));
     assert!(names_redis("let x = ::redis::cmd();"));

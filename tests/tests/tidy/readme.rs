@@ -51,7 +51,7 @@ fn readme_links_to_every_guide_page() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// Doctests cannot use sqlx, diesel-async, actix-web or tonic, so that example tests such blocks.
+/// Doctests cannot use sqlx, diesel-async, actix-web or tonic, so `examples/accounts` tests those blocks.
 #[test]
 fn ignored_code_blocks_are_copies_from_accounts_example() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();

@@ -2,14 +2,13 @@
 
 use crate::{File, assert_none, files};
 
-/// Programs for the compiler to judge: some are wrong on purpose, and a `//!` would move the lines
-/// that their expected output names.
+/// The compile-fail tests. Some are invalid on purpose, and their expected output has line numbers.
 const FIXTURES: &str = "tests/ui";
 
 const LONGEST: usize = 700;
 
 #[test]
-fn every_file_starts_with_a_line_that_says_what_it_is_about() {
+fn every_file_starts_with_module_comment() {
     let silent = files("", ".rs")
         .into_iter()
         .filter(|file| !file.is_under(FIXTURES) && !file.text.starts_with("//! "));
@@ -27,7 +26,7 @@ fn no_file_is_longer_than_700_lines() {
 }
 
 #[test]
-fn the_comments_of_the_libraries_are_wrapped_at_100_columns() {
+fn library_comments_are_wrapped_at_100_columns() {
     let mut findings = Vec::new();
     for (folder, extension) in [
         ("lock-kubernetes/src", ".rs"),
@@ -60,8 +59,8 @@ fn the_comments_of_the_libraries_are_wrapped_at_100_columns() {
 }
 
 #[test]
-fn nothing_is_left_undone_ignored_or_expected_to_panic() {
-    // In pieces, so that this file is not its own finding.
+fn sources_have_no_todo_ignore_or_should_panic() {
+    // The words are split, so that the test does not find them in this file.
     let undone = ["to", "do!("].concat();
     let words = [
         ["FIX", "ME"].concat(),
@@ -70,7 +69,7 @@ fn nothing_is_left_undone_ignored_or_expected_to_panic() {
     ];
     let mut findings = Vec::new();
     for file in files("", ".rs") {
-        // There a body that is not written yet is a case: it has to compile under the attribute.
+        // These tests check that a placeholder body compiles under the attribute.
         let a_case = file.is_under("tests/tests/shapes") || file.is_under(FIXTURES);
         let undone = (!a_case).then_some(&undone);
         for (number, line) in file.text.lines().enumerate() {
@@ -83,10 +82,10 @@ fn nothing_is_left_undone_ignored_or_expected_to_panic() {
 }
 
 #[test]
-fn no_script_has_the_line_endings_of_windows() {
+fn lua_scripts_have_unix_line_endings() {
     let changed = files("", ".lua").into_iter().filter(|file| file.text.contains('\r'));
     assert_none(
-        "the server would know it by another hash: `.gitattributes` keeps them",
+        "CRLF changes the script's hash; check `.gitattributes`",
         changed.map(|file| file.path),
     );
 }

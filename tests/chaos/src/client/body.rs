@@ -19,8 +19,9 @@ pub(super) struct Timing {
     rounds: u32,
     /// The pause between the read and the write.
     pause: Duration,
-    /// The pause has no await point. If the process is paused in it, it writes before it can learn
-    /// that its lease has expired, and only the fencing token stops it.
+    /// If true, the pause blocks the thread. A process that is stopped during the pause then writes
+    /// before it can learn that its lease has expired, so only the fencing token protects the
+    /// counter.
     blocking: bool,
 }
 
@@ -34,7 +35,7 @@ impl Timing {
         }
     }
 
-    /// Most bodies are short. Some outlast the ttl and need renewals, but fewer on the hot locks.
+    /// Picks a random timing. Most bodies are short, and some outlast the ttl and need renewals.
     pub(super) fn drawn(key: u64, random: &mut Rng) -> Timing {
         let short = Duration::from_millis(random.u64(1..8));
         match random.u8(..if key < HOT { 120 } else { 40 }) {

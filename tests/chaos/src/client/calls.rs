@@ -53,7 +53,7 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
             }
         };
         if random.u8(..50) == 0 {
-            // A caller that is cancelled, before the reply or in the middle of the body.
+            // Cancel the call, either before the reply or in the middle of the body.
             let patience = Duration::from_millis(random.u64(..12));
             match tokio::time::timeout(patience, calling).await {
                 Ok(result) => report_error(&call, result),

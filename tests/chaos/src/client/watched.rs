@@ -13,7 +13,7 @@ use super::calls::Call;
 use super::report;
 use crate::protocol::Line;
 
-/// How often the lease's deadline is recorded. After a pause, an expired lease no longer shows it.
+/// How often the lease's deadline is recorded. It cannot be read once the lease has expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Reports the end of the body when it is dropped.

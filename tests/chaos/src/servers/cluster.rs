@@ -1,4 +1,4 @@
-//! Three masters with a replica each, all behind proxies to which the cluster sends its clients.
+//! Three masters with a replica each. The cluster redirects its clients to a proxy for each node.
 
 use std::thread;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Three masters that serve all slots, and three replicas that follow them.
+    /// Whether three masters serve all slots, and three replicas are connected to them.
     fn is_healthy(&self) -> bool {
         let nodes = self.group.nodes();
         let masters = nodes.iter().filter(|node| role(node).as_deref() == Some("master"));
@@ -51,8 +51,8 @@ impl Cluster {
         masters.count() == 3 && nodes.iter().filter(|node| follows(node)).count() == 3 && nodes.iter().all(serves)
     }
 
-    /// A finished migration can stay open on one node. The cluster would then not recover from the
-    /// next failover, so close it as an operator would.
+    /// Marks all slots as stable. A node can keep a slot in the migrating state after a migration,
+    /// and the cluster would then not recover from the next failover.
     fn close_slots(&self) {
         for node in self.group.nodes() {
             let nodes = node.try_cli(&["CLUSTER", "NODES"]).unwrap_or_default();
@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     fn migrate(&self, length: Duration, random: &mut Rng) -> Result<String> {
-        // A busy lock, or the one with permits, whose holders are in a second key.
+        // Migrate a hot lock, or the lock with permits, which keeps its holders in a second key.
         let lock = if random.bool() {
             random.u64(..crate::client::HOT)
         } else {

@@ -41,8 +41,8 @@ pub(crate) fn end(link: &Proxy, fault: Fault) {
         Fault::Freeze => link.thaw(),
         Fault::HoldBack => link.let_through(),
         Fault::LoseReplies => {
-            // A connection that has lost a reply would mismatch all later ones. So cut them all,
-            // and refuse new ones meanwhile.
+            // After a lost reply, a client would match later replies with the wrong requests. So
+            // close all connections before replies pass again.
             link.refuse(true);
             link.cut();
             link.swallow_replies(false);

@@ -1,6 +1,6 @@
 //! A master with two replicas, and three sentinels.
 //!
-//! The proxies only add latency. The server itself cuts connections and delays requests.
+//! The proxies only add latency. Cuts and delays are injected with commands to the server.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -47,7 +47,7 @@ impl Sentinel {
         (agreed && role(&self.group.servers[master])? == "master").then_some(master)
     }
 
-    /// One master, which all others follow.
+    /// Whether there is one master, and all other servers replicate it.
     fn is_healthy(&self) -> bool {
         self.agreed_master().is_some_and(|master| {
             let mut others = (0..self.group.servers.len()).filter(|number| *number != master);
@@ -59,7 +59,7 @@ impl Sentinel {
         let old = self.group.master();
         let mut requested = false;
         until("another master", || {
-            // Refused while a failover is under way, or no replica is good enough yet.
+            // The sentinel refuses this while a failover is in progress or no replica is ready, so retry.
             requested = requested
                 || self.group.sentinels[0]
                     .try_cli(&["SENTINEL", "FAILOVER", SERVICE])
@@ -90,7 +90,7 @@ impl Servers for Sentinel {
     }
 
     fn lossy_faults(&self) -> &'static [Fault] {
-        // A paused master may be replaced, and on a busy machine a delayed one too.
+        // The sentinels may replace a paused master, and on a busy machine also a delayed one.
         &[
             Fault::FailOver,
             Fault::HandOff,
@@ -113,7 +113,7 @@ impl Servers for Sentinel {
             }
             Fault::HandOff => self.hand_off()?,
             Fault::Restart => self.group.servers[number].restart_with(|config| {
-                // Its original configuration may make it a replica.
+                // The server may have been started as a replica, but must come back as the master.
                 config.set("replicaof", "no one");
             }),
             Fault::Cut => {
@@ -127,7 +127,7 @@ impl Servers for Sentinel {
                 }
             }
             Fault::Delay => {
-                // Less than the second after which the sentinels consider it dead.
+                // Stay below one second, after which the sentinels consider the master dead.
                 let hold_up = random.u64(50..800).to_string();
                 run_command(&self.group.servers[number], &["CLIENT", "PAUSE", &hold_up, "ALL"])?;
                 thread::sleep(length);

@@ -8,7 +8,6 @@ use lock_tests::{Proxy, RedisServer};
 
 use super::{Fault, Servers, inject_one, seconds};
 
-/// One server.
 pub(crate) struct Single {
     // Dropped first, so that nobody connects to a dead server.
     link: Proxy,

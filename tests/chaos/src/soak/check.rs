@@ -15,7 +15,7 @@ pub(crate) struct Findings {
     pub(crate) interrupted: u64,
     /// Repeated runs of a completed job, after its worker was killed.
     pub(crate) duplicates: u64,
-    /// Repeated runs of a completed job without such a kill.
+    /// Repeated runs of a completed job whose worker was not killed.
     pub(crate) duplicates_without_a_kill: u64,
     /// Runs that started before an earlier job of the same key had completed.
     pub(crate) order_violations: u64,
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn checker_counts_each_kind_of_anomaly() {
-        // Interrupted, duplicates after and without a kill, out of order, overlaps, missing.
+        // The expected counts are in the order of `counts` below.
         for (log, jobs, poison, expected) in [
             ("s1a e1a s2b e2b", 2, &[][..], [0, 0, 0, 0, 0, 0]),
             ("s1a k-a s1b e1b", 1, &[], [1, 0, 0, 0, 0, 0]),

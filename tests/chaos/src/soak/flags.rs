@@ -6,7 +6,7 @@ use clap::{Args, value_parser};
 
 use crate::flags::Distance;
 
-/// One soak.
+/// The options of a soak run.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Plan {
     /// The number of jobs
@@ -46,7 +46,7 @@ pub(crate) struct Scale {
     /// The length of the long queue
     #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) many: u32,
-    /// How often each step is timed, in turn on both
+    /// How often each operation is timed on each queue
     #[arg(long, default_value_t = 2_000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
 }

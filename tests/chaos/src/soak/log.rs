@@ -1,4 +1,4 @@
-//! The log of all runs and kills. It is a list on a separate server, which gives it one order.
+//! The log of all runs and kills. All processes append to one Redis list, so events have one order.
 
 use anyhow::{Context, Result};
 use redis::aio::MultiplexedConnection;
@@ -9,7 +9,7 @@ const LIST: &str = "log";
 /// The workers that wait to be killed.
 const VICTIMS: &str = "victims";
 
-/// `Killed` is logged only when the worker is certainly dead.
+/// An entry of the log. `Killed` is logged only after the worker has died.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     Started { key: u32, number: u32, worker: u32 },
@@ -51,8 +51,7 @@ impl Log {
         self.push(format!("k {worker}")).await
     }
 
-    /// Requests that this worker is killed, once for each job. Returns false if the job has
-    /// requested it before.
+    /// Asks the parent to kill this worker. Returns false, and does nothing, if this job has asked before.
     pub(crate) async fn request_kill(&self, key: u32, number: u32) -> Result<bool, redis::RedisError> {
         let mut connection = self.connection.clone();
         let is_first = connection.set_nx(format!("requested {key} {number}"), 1).await?;
@@ -62,7 +61,7 @@ impl Log {
         Ok(is_first)
     }
 
-    /// The next worker that has requested its kill.
+    /// Returns the next worker that has asked to be killed.
     pub(crate) async fn next_victim(&self) -> Result<Option<u32>, redis::RedisError> {
         self.connection.clone().lpop(VICTIMS, None).await
     }

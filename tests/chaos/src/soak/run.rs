@@ -19,10 +19,9 @@ use super::workers::Workers;
 
 /// The number of tasks that enqueue.
 const CALLERS: u32 = 64;
-/// Of this many jobs, one always fails and one always panics.
+/// Out of this many jobs, one always fails and one always panics.
 const POISON: u32 = 500;
-/// Of this many jobs, one has its worker killed during its first run. In a short run, random kills
-/// may hit no job.
+/// Out of this many jobs, one gets its worker killed. In a short run, the random kills may miss all jobs.
 const KILLED: u32 = 1_000;
 /// The number of jobs that crash their workers.
 const CRASHES: u32 = 2;
@@ -54,7 +53,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan.calls
     );
 
-    // Release before the workers start, because nobody would record their crashes meanwhile.
+    // Release the locks before the workers start, because nothing watches for crashes during this loop.
     while !guards.is_empty() {
         let some = guards.drain(..guards.len().min(CALLERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
@@ -98,7 +97,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     for (name, count) in must_be_zero {
         row(&format!("{name} (must be 0)"), &count);
     }
-    // Without an interrupted run, the zeros would prove nothing.
+    // The checks prove nothing unless a kill has interrupted at least one run.
     let is_conclusive = found.interrupted > 0 || plan.calls < 2 * KILLED;
     Ok(is_conclusive && must_be_zero.iter().all(|(_, count)| *count == 0))
 }
@@ -177,7 +176,7 @@ async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started:
         let now = started.elapsed();
         ensure!(now < LONGEST, "{left} jobs are left after {now:.0?}: {counts:?}");
         if now > next_kill {
-            // Between no time and twice the mean.
+            // The interval is random, between zero and twice `kill_every`.
             next_kill = now + plan.kill_every.mul_f64(2.0 * fastrand::f64());
             workers.kill_one().await?;
         }

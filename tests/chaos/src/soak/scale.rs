@@ -106,7 +106,7 @@ impl Queue {
         let queue = self.locks.queue();
         let mut timed = |step: usize, start: Instant| self.times[step].push(start.elapsed());
 
-        // A separate lock, which is free by the time the worker runs.
+        // This job gets its own lock, which is released before the worker runs.
         let key = format!("own-{round}");
         let guard = self.locks.lock(format!("scale:{key}")).acquire().await?;
         let start = Instant::now();

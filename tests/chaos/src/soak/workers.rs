@@ -61,7 +61,7 @@ impl Workers {
         self.kill(fastrand::usize(..self.alive.len())).await
     }
 
-    /// Kills the workers that have requested it in the middle of a job.
+    /// Kills the workers that have asked to be killed in the middle of a job.
     pub(crate) async fn kill_victims(&mut self) -> Result<()> {
         while let Some(victim) = self.log.next_victim().await? {
             if let Some(index) = self.alive.iter().position(|(worker, _)| *worker == victim) {

@@ -23,7 +23,7 @@ type Hold = (u64, u64, u64, u64);
 struct Child {
     manager: LockManager,
     end: Arc<AtomicBool>,
-    /// How many holds the loops have had.
+    /// The number of holds that the loops have completed.
     count: watch::Sender<usize>,
     loops: JoinSet<Vec<Hold>>,
 }
@@ -69,8 +69,8 @@ impl Child {
             }
             // Prints `hold FENCE REQUESTED BEGAN ENDED` for each hold.
             ["stop"] => self.stop().await,
-            // Acquires the lock, prints `got FENCE`, and never releases it. With `seldom`, it
-            // hardly polls.
+            // Acquires the lock, prints `got FENCE`, and never releases it. `seldom` selects a long
+            // backoff.
             ["keep", key, ttl, often] => {
                 let mut request = self.manager.lock(*key).ttl(milliseconds(ttl)).wait(WAIT);
                 if *often == "seldom" {

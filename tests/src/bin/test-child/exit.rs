@@ -30,7 +30,7 @@ pub(crate) fn run(arguments: &[&str]) {
             let runtime = several_threads();
             runtime.block_on(async {
                 let guard = held(url).await;
-                // Its first poll is on another thread.
+                // Wait until a worker thread has polled the task.
                 let begun = std::sync::Arc::new(tokio::sync::Notify::new());
                 let begins = std::sync::Arc::clone(&begun);
                 tokio::spawn(async move {
@@ -71,7 +71,7 @@ pub(crate) fn run(arguments: &[&str]) {
             stop.args(["-c", "read line; kill -STOP $PPID"]).stdin(Stdio::piped());
             let mut stop = stop.spawn().unwrap();
             call_that_may_wait(url).await;
-            // Waiting closes the shell's input.
+            // `wait` closes the shell's input, and the shell then stops this process.
             stop.wait().unwrap();
         }),
         "a panic" => {
@@ -94,7 +94,8 @@ fn several_threads() -> Runtime {
         .unwrap()
 }
 
-/// Returns without the reply to its release. Its body ends with a line of input.
+/// Holds the lock until a line of input arrives. A call with `wait` returns before the server has
+/// confirmed its release.
 async fn call_that_may_wait(url: &str) {
     let locks = LockManager::connect(url).await.unwrap();
     let body = async {
@@ -102,7 +103,7 @@ async fn call_that_may_wait(url: &str) {
         std::io::stdin().read_line(&mut String::new()).unwrap();
     };
     locks.lock("job").ttl(TTL).wait(TTL).run(body).await.unwrap();
-    // A dropped manager would finish its releases.
+    // Dropping the manager would complete the release, and hide what the exit does.
     std::mem::forget(locks);
 }
 

@@ -61,7 +61,7 @@ async fn connect(url: &str) {
 async fn own_tls(url: &str, own: &str) {
     connect(url).await;
     match own {
-        // It takes the provider that is linked, if there is exactly one.
+        // This panics unless a provider is installed, or exactly one is linked.
         #[allow(deprecated, reason = "programs call it")]
         "build" => drop(rustls::ClientConfig::builder()),
         "install" => {
@@ -201,8 +201,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Records the start of the release, if the lease is still valid after that time. Otherwise the
-    /// call fails, and the caller records the loss.
+    /// Records the start of the release if the lease is still valid. Otherwise the call fails, and
+    /// the caller records the loss.
     fn releases(&mut self, counter: &str) {
         let time = now();
         if current().as_ref().is_some_and(Lease::is_held) {

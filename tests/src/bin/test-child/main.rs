@@ -1,5 +1,4 @@
-//! The process that tests start beside their own: `ROLE ARGUMENTS…`, where the role is one of the
-//! modules.
+//! The child process that tests start: `test-child ROLE ARGUMENTS…`. The role selects a module.
 
 #![allow(
     clippy::unwrap_used,

@@ -25,8 +25,7 @@ pub(crate) async fn run(arguments: &[&str]) {
     job.await.unwrap();
 }
 
-/// `URL EXPRESSION LOG`: runs a cron job, and writes the end of each run to the log, with its
-/// planned time in seconds.
+/// Runs a cron job, and logs `end TICK PID` for each run. `TICK` is the planned time in seconds.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn cron(url: &str, expression: &str, log: &str) {
     let log = File::options().append(true).open(log).unwrap();

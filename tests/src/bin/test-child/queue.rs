@@ -14,7 +14,7 @@ struct State {
     /// The connection on which bodies record their progress. It is separate, because a test may
     /// block the connection for the locks.
     record: Mutex<redis::Connection>,
-    /// The name of the list with that record.
+    /// The Redis list in which bodies record their progress.
     list: String,
     /// If true, each body pauses halfway until it gets a line of input.
     waits: bool,

@@ -15,7 +15,7 @@ pub(crate) fn serve_kubernetes() {
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }
 
-/// Runs an etcd cluster of three in the same way.
+/// Runs an etcd cluster of three until the standard input ends, or the process is killed.
 pub(crate) fn serve_etcd() {
     let cluster = EtcdCluster::start(3, &[]);
     println!("The cluster runs until you press Enter. In another terminal:\n");

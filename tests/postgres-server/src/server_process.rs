@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 
-/// Neither PostgreSQL nor PgBouncer runs as root.
+/// The user id of `nobody`. PostgreSQL and PgBouncer refuse to run as root.
 const NOBODY: u32 = 65_534;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A script that stops the server and deletes its folder when its input closes. `Drop` would miss a
-/// server in a static, and a killed test.
+/// A script that stops the server and deletes its folder when its input closes. Unlike `Drop`, this
+/// also works for a server in a static, and when the test is killed.
 const CLEAN_UP: &str = r#"read -r _
 if pid=$(cat "$1/pid"); then
     kill -CONT $pid $(pgrep -P $pid); kill -QUIT $pid
@@ -26,7 +26,7 @@ fi
 rm -rf "$1""#;
 
 #[derive(Debug)]
-pub(crate) struct Service {
+pub(crate) struct ServerProcess {
     pub(crate) folder: PathBuf,
     pub(crate) port: u16,
     /// Keeps other tests away from the port, also while the server is down.
@@ -35,7 +35,7 @@ pub(crate) struct Service {
     cleaner: Child,
 }
 
-impl Service {
+impl ServerProcess {
     pub(crate) fn new() -> Self {
         let folder = tempfile::Builder::new()
             .prefix("lock-pg")
@@ -51,7 +51,7 @@ impl Service {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        // Below the ports that the system gives to clients.
+        // These ports are below the ephemeral range, which clients use.
         let mut addresses = (0..1_000).map(|_| ("127.0.0.1", fastrand::u16(10_000..12_000)));
         let reserve = |address| {
             UdpSocket::bind(address)
@@ -88,8 +88,8 @@ impl Service {
         }
     }
 
-    /// Starts the server, and waits until it accepts connections. It refuses to start while killed
-    /// processes are still there.
+    /// Starts the server, and waits until it accepts connections. The start is retried, because
+    /// PostgreSQL exits if processes of a killed server still exist.
     pub(crate) fn start(&mut self, name: &str, arguments: &[&str]) {
         let started = Instant::now();
         loop {
@@ -128,23 +128,23 @@ impl Service {
         }
     }
 
-    /// Sends a signal to the server and to its children, which are each in a group of their own.
+    /// Sends a signal to the server and to each of its children, which have their own process groups.
     pub(crate) fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        // It must start no further child meanwhile. A fork that has begun continues after the
-        // signal, hence the wait.
+        // Stop the server first, so that it forks no more children. Wait until it has stopped,
+        // because a fork in progress continues after the signal.
         kill_process(Pid::from_child(process), Signal::STOP).unwrap();
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(Pid::from_child(process)), stopped).unwrap();
         let children = output(Command::new("pgrep").args(["-P", &process.id().to_string()])).unwrap_or_default();
         for child in children.lines().filter_map(|id| Pid::from_raw(id.parse().ok()?)) {
-            // It may have ended.
+            // The child may have exited already.
             let _ = kill_process(child, signal);
         }
         kill_process(Pid::from_child(process), signal).unwrap();
     }
 
-    /// Ends the server with this signal, and waits for that.
+    /// Sends this signal to the server, and waits for it to exit.
     pub(crate) fn end(&mut self, signal: Signal) {
         self.signal(if signal == Signal::KILL { signal } else { Signal::CONT });
         if let Some(mut process) = self.process.take() {
@@ -155,7 +155,7 @@ impl Service {
     }
 }
 
-impl Drop for Service {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
@@ -167,7 +167,7 @@ impl Drop for Service {
             );
         }
         self.end(Signal::QUIT);
-        // This closes its input first.
+        // `wait` closes the script's input, which starts the cleanup.
         self.cleaner.wait().unwrap();
     }
 }
