@@ -34,7 +34,7 @@ async fn ship(locks: LockManager, id: u64, gate: Gate, log: Log) -> Result<Outco
 }
 
 #[tokio::test]
-async fn compensation_runs_once_after_body_drop_and_supplies_output() {
+async fn lost_lease_drops_body_then_returns_compensation_output() {
     each_backend(async |fixture| {
         let (gate, log) = (Gate::default(), Log::default());
         let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));

@@ -9,7 +9,7 @@ use lock_tests::{Fixture, RedlockGroup, each_backend, poll_until, until_waited_f
 const TTL: Duration = Duration::from_secs(60);
 
 /// Asserts that `error` reports `owner` and a plausible remainder of [`TTL`].
-fn names(error: &LockError, owner: &str, when: &str) {
+fn assert_reports(error: &LockError, owner: &str, when: &str) {
     assert!(error.is_conflict(), "{when}: {error:?}");
     let holder = error.holder().unwrap_or_else(|| panic!("{when}: {error:?}"));
     assert_eq!(holder.owner(), owner, "{when}");
@@ -21,7 +21,7 @@ fn names(error: &LockError, owner: &str, when: &str) {
     assert!(text.contains(owner) && text.contains("job"), "{when}: {text}");
 }
 
-/// Asserts that every caller of `locks` gets a conflict that reports `holder`.
+/// Asserts that waiting and non-waiting calls get a conflict that reports `holder`.
 async fn assert_conflicts_report(locks: &LockManager, holder: &str) {
     let waits = async |wait| {
         locks
@@ -33,11 +33,11 @@ async fn assert_conflicts_report(locks: &LockManager, holder: &str) {
             .map(drop)
             .unwrap_err()
     };
-    names(&waits(Duration::ZERO).await, holder, "at once");
+    assert_reports(&waits(Duration::ZERO).await, holder, "at once");
     // Only the first waiter contacts the server; the others queue behind it.
     let (first, second, third) = tokio::join!(waits(ms(300)), waits(ms(250)), waits(ms(200)));
     for error in [first, second, third] {
-        names(&error, holder, "after a wait");
+        assert_reports(&error, holder, "after a wait");
     }
 }
 
@@ -77,7 +77,7 @@ async fn conflict_with_foreign_client_reports_empty_owner() {
 }
 
 #[tokio::test]
-async fn conflict_behind_another_waiter_reports_holder() {
+async fn timed_out_second_waiter_reports_current_holder() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let held = locks.lock("job").ttl(TTL).acquire().await.unwrap();
@@ -89,7 +89,7 @@ async fn conflict_behind_another_waiter_reports_holder() {
             first.await.unwrap()
         };
         let (refused, _served) = tokio::join!(second, released);
-        names(&refused.map(drop).unwrap_err(), "one", "behind another");
+        assert_reports(&refused.map(drop).unwrap_err(), "one", "behind another");
     })
     .await;
 }

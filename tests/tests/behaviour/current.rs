@@ -129,7 +129,7 @@ async fn lease_is_not_held_after_its_body_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn current_follows_body_across_threads() {
+async fn current_stays_correct_when_body_changes_threads() {
     #[distributed_lock(key = "job:<id>", manager = locks)]
     async fn body(locks: LockManager, id: usize) -> Result<(), LockError> {
         let own = format!("job:{id}");

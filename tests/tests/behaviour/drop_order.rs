@@ -1,4 +1,4 @@
-//! First the body's locals and all parameters are dropped, then the lock is released.
+//! The body's locals and all parameters are dropped before the lock is released.
 
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::common::{Gate, free_soon, soon};
@@ -86,7 +86,7 @@ async fn assert_all_held(fixture: &Fixture, ends: End, log: &Log, names: &[&str]
     assert_eq!(lines, expected, "{ends:?}");
 }
 
-/// Returns a factory for witnesses that inspect the lock through the other manager.
+/// Returns a constructor for [`Witness`] values that check the lock through a second manager.
 fn witnesses(fixture: &Fixture, log: &Log) -> impl Fn(&'static str) -> Witness {
     let (manager, log) = (fixture.another_manager().clone(), log.clone());
     move |name| Witness::new(name, "job", &manager, &log)
@@ -212,7 +212,8 @@ async fn unpolled_call_drops_parameters_without_locking() {
     assert_eq!(log.lines(), ["own: free"]);
 }
 
-// A shutdown waits only 500 ms for the drop. The paused clock keeps slow witnesses within that.
+// A shutdown waits only 500 ms for the body's drop. The clock is paused, so a slow `Witness` cannot
+// exceed that.
 #[tokio::test(start_paused = true)]
 async fn body_stopped_by_shutdown_drops_before_release() {
     let fixture = Fixture::memory().await;

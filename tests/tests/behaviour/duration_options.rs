@@ -72,7 +72,7 @@ async fn duration_expression_is_evaluated_for_each_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_forever_outlasts_long_holder() {
+async fn wait_forever_acquires_lock_after_long_wait() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "forever", manager = locks)]
     async fn ship(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
@@ -88,7 +88,7 @@ async fn wait_forever_outlasts_long_holder() {
 }
 
 #[test]
-fn hundred_year_literal_is_valid_at_run_time() {
+fn wait_and_max_hold_accept_100_years() {
     #[distributed_lock(key = "job", on_conflict = "retry", wait = "100years", max_hold = "100years", manager = locks)]
     async fn ship(locks: &LockManager) -> Result<(), LockError> {
         Ok(())

@@ -154,7 +154,7 @@ mod foreign_error_types {
 }
 
 #[test]
-fn users_can_construct_conflict_lost_and_unavailable() {
+fn conflict_lost_and_unavailable_errors_have_public_constructors() {
     let (conflict, lost) = (
         LockError::conflict("a"),
         LockError::lost("a", lock_runtime::LostReason::Taken),

@@ -58,7 +58,7 @@ async fn renewal_keeps_fencing_token() {
 }
 
 #[tokio::test]
-async fn fence_orders_converts_and_displays_like_u64() {
+async fn fence_behaves_like_u64() {
     let (low, high) = (Fence::from(7), Fence::from(1_000));
     assert!(low < high);
     assert_eq!(low.max(high), high);

@@ -36,7 +36,7 @@ async fn release_after_expiry_returns_lost() {
 #[tokio::test]
 async fn release_of_missing_lock_returns_lost() {
     each_backend(async |fixture| {
-        // The first renewal would be after 20 s.
+        // The first renewal is due after 20 s, so only the release can notice the loss.
         let lock = fixture.manager().lock("job").ttl(Duration::from_secs(60));
         let guard = lock.acquire().await.unwrap();
         assert!(fixture.another_manager().force_release("job").await.unwrap());
@@ -63,7 +63,8 @@ async fn release_of_taken_lock_returns_lost_and_keeps_new_holder() {
     .await;
 }
 
-/// Detects `Clone`: the inherent constant exists only for `Clone` types, and shadows the trait's.
+/// `Probe::<T>::CLONE` is true only if `T` is `Clone`, because the inherent constant then shadows the
+/// trait's.
 struct Probe<T>(std::marker::PhantomData<T>);
 
 trait NotClone {

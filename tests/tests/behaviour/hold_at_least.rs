@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::support::{BodyError, ENDS, End, end, run_to_end};
 
 const LEAST: Duration = ms(1200);
-/// Far below [`TTL`], so that a test can tell which of the two applies.
+/// Far below [`TTL`], so that a lock's remaining time shows whether it was reduced to this minimum.
 const MINIMUM: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(600);
 

@@ -88,7 +88,7 @@ async fn holder_reports_function_owner_and_start_time() {
 }
 
 #[tokio::test]
-async fn holder_function_is_request_name_or_source_file() {
+async fn holder_reports_request_name_or_else_source_file() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let _named = locks.lock("a").name("projector").acquire().await.unwrap();
@@ -180,7 +180,7 @@ async fn holder_start_time_excludes_wait() {
         })
         .await;
         let began = SystemTime::now();
-        // A waiter polls more often than once a second, so it refreshes its start time meanwhile.
+        // Each poll updates the waiter's start time, and a waiter polls more than once a second.
         eventually("a second has passed", TIMEOUT, async || {
             began.elapsed().unwrap() > ms(1_000)
         })
@@ -206,10 +206,10 @@ async fn holders_fails_after_shutdown() {
 }
 
 #[tokio::test]
-async fn force_release_logs_operator_name_at_holder() {
+async fn holder_logs_who_force_released_its_lock() {
     each_backend(async |fixture| {
         let traces = Traces::of_process();
-        // The first holder notices the loss when it renews, the second one when it releases.
+        // The holder notices the loss at its next renewal or, without renewals, at its release.
         for (kind, renew) in [("renewed", true), ("released", false)] {
             let key = format!("forced {} {kind}", fixture.name());
             let lock = fixture.manager().lock(&*key).ttl(ms(6_000));
@@ -236,7 +236,7 @@ async fn force_release_logs_operator_name_at_holder() {
 }
 
 #[tokio::test]
-async fn foreign_values_are_listed_without_labels() {
+async fn locks_of_foreign_clients_are_listed_without_owner() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:a", "{\"password\": \"top secret\"}"]);

@@ -114,7 +114,7 @@ fn campaign_works_without_runtime() {
 }
 
 #[tokio::test]
-async fn leader_with_one_permit_excludes_calls_with_more() {
+async fn leader_with_permits_1_excludes_call_with_permits_2() {
     let locks = LockManager::in_memory();
     let leadership = locks.lock("controller").permits(1).campaign().unwrap();
     assert!(soon("an election", leadership.changed()).await);
@@ -143,7 +143,7 @@ fn campaign_rejects_invalid_keys_and_options() {
 /// Which replica leads, and its fencing token.
 type Led = (&'static str, Fence);
 
-/// Work that never ends. Fails if another replica leads meanwhile.
+/// A leader's endless work. It panics if two replicas lead at the same time.
 struct Projection {
     leads: Arc<AtomicBool>,
     began: UnboundedSender<Led>,

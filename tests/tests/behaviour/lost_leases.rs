@@ -8,7 +8,7 @@ use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Log, LogOnDrop};
 
-/// Stops at the gate and never ends.
+/// Waits for the gate to open, and then never returns.
 #[distributed_lock(key = "job", ttl = "6s", renew = "2s", manager = locks)]
 async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockError> {
     let _probe = LogOnDrop(log.clone());
@@ -17,7 +17,7 @@ async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockErr
     std::future::pending().await
 }
 
-/// Stops at the gate, then waits for the loss of its lease and returns the reason.
+/// Waits for the gate to open and for its lease to be lost, and returns the reason.
 #[distributed_lock(key = "job", ttl = "6s", renew = "2s", on_lost = "continue", manager = locks)]
 async fn continues(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
     let lease = current_lease();
@@ -171,7 +171,7 @@ async fn retry_policy_does_not_rerun_lost_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn continuing_body_observes_missing_lock() {
+async fn on_lost_continue_lets_body_observe_missing_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(continues(fixture.manager().clone(), gate.clone()));
@@ -182,7 +182,7 @@ async fn continuing_body_observes_missing_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn continuing_body_observes_taken_lock() {
+async fn on_lost_continue_lets_body_observe_taken_lock() {
     let fixture = Fixture::memory().await;
     let gate = Gate::default();
     let call = spawn(continues(fixture.manager().clone(), gate.clone()));
@@ -195,7 +195,7 @@ async fn continuing_body_observes_taken_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn continuing_body_returns_output_after_expiry_and_max_hold() {
+async fn on_lost_continue_returns_output_after_expiry_or_max_hold() {
     #[distributed_lock(key = "job", ttl = "1s", renew = false, on_lost = "continue", manager = locks)]
     async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
         Ok(current_lease().lost().await)

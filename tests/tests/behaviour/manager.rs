@@ -236,7 +236,7 @@ async fn ship_with(locks: &LockManager) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn newest_live_set_default_guard_applies() {
+async fn set_default_uses_newest_guard_not_yet_dropped() {
     let (busy, free) = (LockManager::in_memory(), LockManager::in_memory());
     let _held = busy.lock("default:1").acquire().await.unwrap();
     let outer = busy.set_default();

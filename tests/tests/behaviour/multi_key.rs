@@ -100,7 +100,7 @@ async fn waiters_for_overlapping_pairs_do_not_livelock() {
             });
             let waiters = async |key| two.inspect(key).await.unwrap().unwrap().waiters();
             let waiting = async || waiters("a").await + waiters("b").await + waiters("c").await;
-            // A call can be counted for two locks until the next poll, which is 50 s away here.
+            // The sum may exceed four: a call can be counted in two queues until its next poll.
             eventually("all wait", BELOW_DEFAULT_WAIT, async || waiting().await >= 4).await;
             drop(holders);
             for call in calls {
@@ -149,7 +149,7 @@ async fn losing_one_key_loses_whole_lease() {
 }
 
 #[tokio::test]
-async fn multi_key_fencing_token_is_ordered_on_every_key() {
+async fn multi_key_call_keeps_fencing_tokens_increasing_per_key() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..10 {
@@ -306,7 +306,7 @@ async fn invalid_key_or_zero_permits_fails_before_locking() {
     each_backend(async |fixture| {
         let (locks, long) = (fixture.manager(), "x".repeat(1_025));
         for keys in [["", "a", "b"], ["a", &long, "b"], ["a", "b", "distributed-lock:c"]] {
-            // With `hold_at_least`, a lock that was taken would still be held.
+            // `skip` sets `hold_at_least`, so any lock that it had acquired would still be held.
             let error = skip(locks, &keys).await.unwrap_err();
             assert!(matches!(error, LockError::InvalidKey { .. }), "{error}");
             assert!(!held(locks, "a").await && !held(locks, "b").await);

@@ -1,5 +1,5 @@
-//! Which calls count as nested. Joined branches, spawned tasks and `LocalSet` tasks do not,
-//! whichever thread polls them.
+//! Which calls count as nested in a body. Sibling `join!` branches, spawned tasks and `LocalSet`
+//! tasks do not, even on the same thread.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -90,7 +90,7 @@ async fn branches_inside_body_exclude_each_other_on_another_key() {
 }
 
 #[tokio::test]
-async fn branch_beside_body_has_no_current_lease() {
+async fn sibling_join_branch_has_no_current_lease() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     let beside = async {

@@ -18,7 +18,7 @@ use crate::support::{BodyError, End, end};
 const KEY: &str = "nightly:2026-12-22";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A job that counts its runs, and returns the number of this one.
+/// Runs a `once` body that returns how often it has run.
 async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>, LockError> {
     let body = async {
         ran.add();
@@ -234,7 +234,7 @@ async fn bill(locks: &LockManager) -> Result<String, LockError> {
 }
 
 #[tokio::test]
-async fn result_matches_only_its_function_or_former_name() {
+async fn cached_result_of_other_function_needs_formerly_option() {
     each_backend(async |fixture| {
         charge(fixture.manager()).await.unwrap();
         assert_mismatch(refund(fixture.another_manager()).await, "behaviour::once::charge");
@@ -244,7 +244,7 @@ async fn result_matches_only_its_function_or_former_name() {
 }
 
 #[tokio::test]
-async fn methods_are_distinct_per_type_but_not_per_generic_argument() {
+async fn cached_result_is_shared_across_generics_but_not_types() {
     struct Charge<'a>(&'a LockManager);
     struct Refund<'a>(&'a LockManager);
     impl Charge<'_> {
@@ -266,7 +266,7 @@ async fn methods_are_distinct_per_type_but_not_per_generic_argument() {
 }
 
 #[tokio::test]
-async fn fingerprints_must_match_when_result_and_call_have_one() {
+async fn fingerprints_are_compared_only_when_both_are_set() {
     #[distributed_lock(key = "payment", once = "1h", fingerprint = request, manager = locks)]
     async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
         Ok(request)
@@ -323,7 +323,7 @@ enum Event {
     },
 }
 
-/// The usual way to tell a missing field from `null`.
+/// Distinguishes a missing field from `null`, with the usual double `Option`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Patch {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
@@ -417,8 +417,8 @@ struct Report {
     #[serde(skip_deserializing)]
     draft: Option<u8>,
     pages: f64,
-    /// JSON keys are strings, which serde cannot parse as numbers in a flattened field. It would
-    /// silently return `None`.
+    /// In JSON this field would silently be read as `None`, because serde cannot parse numeric map
+    /// keys in a flattened field.
     #[serde(flatten)]
     index: Option<Index>,
 }
@@ -436,7 +436,7 @@ enum Reading {
 }
 
 #[tokio::test]
-async fn value_read_as_null_fails_but_skipped_field_does_not() {
+async fn round_trip_check_rejects_changed_value_but_allows_skipped_field() {
     // The first variant reads NaN as `null`.
     let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
     assert!(
@@ -460,7 +460,7 @@ async fn value_read_as_null_fails_but_skipped_field_does_not() {
 }
 
 #[tokio::test]
-async fn result_is_stored_at_body_end_while_nested_guard_lives() {
+async fn result_is_cached_even_if_nested_guard_outlives_body() {
     each_backend(async |fixture| {
         let (locks, mut kept) = (fixture.manager(), None);
         let first = locks.lock("job").run_once(DAY, async {

@@ -55,7 +55,7 @@ async fn inspect_reports_leader_standby_and_hold_at_least() {
 }
 
 #[tokio::test]
-async fn waiter_replacing_standby_is_not_reported_as_leader() {
+async fn waiter_behind_cancelled_standby_is_not_reported_as_leader() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let until_waiting = async |calls: u64| {
@@ -81,7 +81,7 @@ async fn waiter_replacing_standby_is_not_reported_as_leader() {
 }
 
 #[tokio::test]
-async fn holder_shows_own_options_after_first_waiter_cancels() {
+async fn holder_does_not_report_options_of_cancelled_waiter() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for (key, permits) in [("exclusive", None), ("semaphore", Some(1))] {

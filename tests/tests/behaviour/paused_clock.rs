@@ -1,7 +1,5 @@
-//! The in-process backend follows tokio's paused clock.
-//!
-//! A test of a user's code that pauses the clock would otherwise never see a renewal or an expiry.
-//! No test here takes any time.
+//! The in-memory backend follows tokio's paused clock, so users can test renewal and expiry without
+//! waiting in real time.
 
 use std::time::Duration;
 

@@ -77,7 +77,7 @@ async fn ticks_during_long_run_are_skipped() {
 async fn current_tick_runs_at_start_unless_it_has_succeeded() {
     each_backend(async |fixture| {
         let (locks, successes) = (fixture.manager(), Successes::default());
-        // The future is dropped as soon as its run has returned, before the success is recorded.
+        // Drop the job right after its run. The success must still be recorded.
         let gate = Gate::default();
         let first = locks.lock("sweep").every(DECADES, |tick| {
             gate.signal();
@@ -89,7 +89,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         }
         free_soon(locks, "sweep").await;
 
-        // A second job serves as a clock: after three of its runs, the replica has had time to run.
+        // Wait for three runs of another job, which gives `second` time to repeat the tick by mistake.
         let (other, runs) = (fixture.another_manager(), Count::default());
         let second = successes.replica(other, DECADES, Duration::ZERO);
         let count = runs.clone();
@@ -150,7 +150,7 @@ async fn backoff_counts_from_end_of_failed_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_tick_has_its_own_attempts() {
+async fn attempt_limit_resets_at_each_tick() {
     let (locks, ticks) = (LockManager::in_memory(), Mutex::new(Vec::new()));
     let job = locks.lock("sweep").attempts(3).every(MINUTE, async |tick| {
         ticks.lock().unwrap().push(tick);
@@ -191,9 +191,9 @@ async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cron_catches_up_latest_missed_tick_except_on_first_start() {
+async fn cron_runs_latest_missed_tick_only_after_restart() {
     let locks = LockManager::in_memory();
-    // The paused clock starts at any time of the day. Go to the start of an hour.
+    // The paused clock starts at an arbitrary time, so advance it to the start of an hour.
     let clock = Successes::default();
     clock.replica(&locks, MINUTE * 60, Duration::ZERO);
     while clock.ticks().len() < 2 {
@@ -277,8 +277,7 @@ async fn failing_replica_does_not_starve_healthy_replica() {
         sleep(ms(1)).await;
         successes.replica(&locks, MINUTE, ms(1));
         sleep(MINUTE * 40).await;
-        // A run that takes longer than the period uses up its tick, so every other tick may be left
-        // out.
+        // If the failing run outlasts the period, the healthy replica may miss every second tick.
         let (fewest, longest_step) = if fails_after < MINUTE { (38, 1) } else { (19, 2) };
         let ticks = successes.ticks();
         assert!(ticks.len() >= fewest, "{fails_after:?}: {ticks:?}");

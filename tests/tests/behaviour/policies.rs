@@ -1,4 +1,4 @@
-//! The `"fail"` and `"skip"` policies. `waiting` tests `"retry"`.
+//! The `"fail"` and `"skip"` policies. The tests of `"retry"` are in `waiting.rs`.
 
 use std::time::Instant;
 

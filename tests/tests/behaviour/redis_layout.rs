@@ -313,7 +313,7 @@ async fn released_locks_leave_only_prefixed_helper_keys() {
 }
 
 #[tokio::test]
-async fn key_with_helper_prefix_is_invalid() {
+async fn key_with_reserved_prefix_is_invalid() {
     let fixture = Fixture::redis().await;
     for namespace in ["", "shop:"] {
         let locks = fixture.builder().namespace(namespace).connect().await.unwrap();

@@ -54,7 +54,7 @@ async fn max_hold_frees_lock_even_if_body_continues() {
 }
 
 #[tokio::test]
-async fn lease_lasts_ttl_minus_drift_from_before_request() {
+async fn lease_deadline_is_request_time_plus_ttl_minus_drift() {
     each_backend(async |fixture| {
         let ttl = Duration::from_secs(10);
         let before = Instant::now();
@@ -79,7 +79,7 @@ async fn server_ttl_outlasts_local_deadline() {
             let holder = fixture.manager().inspect("job").await.unwrap();
             let remaining = guard.lease().remaining();
             if let Some(holder) = holder {
-                // The server's ttl was read first, so it cannot be the smaller value.
+                // The server's ttl was read first, so the time between the reads cannot fail this check.
                 assert!(
                     holder.remaining() + ms(1) >= remaining,
                     "{holder:?} against {remaining:?}"

@@ -154,7 +154,7 @@ fn foreign_executor_inside_tokio_task_does_not_exhaust_budget() {
     for make in [runtime, threaded_runtime] {
         make().block_on(each_backend(async |fixture| {
             let locks = fixture.manager().clone();
-            // Only spawned tasks have a cooperative budget; the future of `block_on` has none.
+            // All calls run in one poll of this task, so tokio never refills its cooperative budget.
             spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
         }));
     }
@@ -263,7 +263,7 @@ async fn dropped_managers_close_their_connections() {
         }
     }
     let ours = || server.cli(&["CLIENT", "LIST"]).matches("user=default").count();
-    // This must not block: some connections are closed by tasks on this runtime.
+    // Wait asynchronously, because tasks on this runtime close some of the connections.
     eventually("nobody is connected", TIMEOUT, async || ours() == 0).await;
 }
 

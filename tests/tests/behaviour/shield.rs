@@ -62,8 +62,7 @@ impl Shop {
     }
 }
 
-/// Shields `work` and drops it after 100 ms. Returns the log after a further `later`. The clock
-/// must be paused.
+/// Cancels `shield(work)` after 100 ms, waits for `later`, and returns the log. The clock must be paused.
 async fn hang_up<F>(shop: &Shop, later: Duration, work: impl FnOnce(Shop) -> F) -> Vec<String>
 where
     F: Future + Send + 'static,
@@ -152,7 +151,7 @@ async fn nested_shields_both_wait_for_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shield_ignores_leader_and_outer_leases() {
+async fn shield_does_not_protect_leader_or_reentrant_call() {
     let shop = Shop::on(&LockManager::in_memory());
     let leads = async |shop: Shop| shop.locks.lock("order").lead(|_| pending::<()>()).await;
     assert_eq!(hang_up(&shop, Duration::ZERO, leads).await, ["dropped"]);
@@ -173,7 +172,7 @@ async fn shield_drops_future_after_limit() {
             Some(limit) => endless.limit(limit),
             None => endless,
         };
-        // The limit counts from the drop.
+        // The limit starts when the caller drops the future, not when the body starts.
         timeout(SECOND * 60, endless).await.unwrap_err();
         sleep(limit.unwrap_or(SECOND * 30) - ms(10)).await;
         assert!(held(&locks, "order").await);
@@ -269,7 +268,7 @@ async fn shield_layer_keeps_handler_running_after_client_disconnects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shared_future_completes_for_remaining_shielded_caller() {
+async fn shared_future_completes_after_one_shielded_caller_cancels() {
     let shop = Shop::on(&LockManager::in_memory());
     let work = futures_util::FutureExt::shared(async move {
         shop.pack(SECOND * 2).await.unwrap();

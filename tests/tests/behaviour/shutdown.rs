@@ -116,7 +116,7 @@ async fn leases_are_renewed_during_grace_period() {
 }
 
 #[tokio::test]
-async fn shutdown_ends_waiters_with_shut_down() {
+async fn shutdown_fails_waiters_with_shut_down_error() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let _held = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
@@ -177,7 +177,7 @@ async fn second_shutdown_does_not_wait_for_ended_lease() {
 }
 
 #[tokio::test]
-async fn continuing_body_observes_shutdown() {
+async fn on_lost_continue_lets_body_observe_shutdown() {
     #[distributed_lock(key = "job", ttl = "60s", on_lost = "continue", manager = locks)]
     async fn continues(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
         gate.signal();
@@ -305,8 +305,8 @@ async fn nested_waiters_keep_waiting_during_grace_period() {
         let guard = fixture.another_manager().lock("second").acquire().await.unwrap();
         // The waiters poll so rarely that only the release can end their wait.
         let second = locks.lock("second").wait(LONG).backoff(LONG, LONG);
-        // Two calls wait before the shutdown begins: a top-level one, and a nested one behind it. A
-        // second nested call starts to wait during the shutdown.
+        // `other` (top-level) and `early` (nested) wait before the shutdown begins. `late` (nested)
+        // starts to wait during the shutdown.
         let other = spawn(second.clone().acquire());
         tokio::time::sleep(ms(50)).await;
         let early = spawn(locks.lock("early").run(second.clone().run(async {})));
@@ -363,7 +363,7 @@ async fn nested_waiter_fails_when_grace_period_ends() {
         (refused, began.elapsed())
     });
     let (refused, waited) = refused.await;
-    // The call started after 50 ms of the grace period had passed.
+    // The call started late in the grace period, so it waited less than the full 1.5 s.
     assert!(refused && waited >= ms(200), "{refused} after {waited:?}");
 }
 

@@ -43,8 +43,8 @@ impl<F: Fn() + Send + Sync + 'static> Subscriber for OnWarning<F> {
 
 /// Installs a subscriber on this thread that calls `act` for each warning.
 fn on_warning(act: impl Fn() + Send + Sync + 'static) -> DefaultGuard {
-    // With a single subscriber in the process, tracing caches whether an event is enabled from the
-    // first thread that reaches it. That may be a thread of the library, which has no subscriber.
+    // Keep a second subscriber alive. With only one, tracing could cache an event as disabled if a
+    // thread without a subscriber reaches it first.
     static ANOTHER: OnceLock<Dispatch> = OnceLock::new();
     ANOTHER.get_or_init(|| Dispatch::new(OnWarning(|| {})));
     set_default(OnWarning(act))
@@ -56,8 +56,8 @@ fn panics_at_warnings() -> (DefaultGuard, Count) {
     let count = panics.clone();
     let here = on_warning(move || {
         count.add();
-        // Without the panic hook: printing a backtrace would hold up the library's thread until its
-        // requests time out.
+        // Bypass the panic hook, because printing a backtrace would block the background thread until
+        // its requests time out.
         std::panic::resume_unwind(Box::new("this subscriber panics on purpose"));
     });
     (here, panics)
@@ -94,7 +94,7 @@ async fn body_is_cancelled_despite_panicking_subscriber() {
 }
 
 #[tokio::test]
-async fn panicking_subscriber_stops_neither_expiry_nor_other_renewals() {
+async fn expiry_and_renewal_work_despite_panicking_subscriber() {
     async fn renewed(locks: &LockManager, what: &str, guard: &lock_runtime::LockGuard) {
         let mut last = guard.lease().remaining();
         eventually(what, BELOW_DEFAULT_WAIT, async || {

@@ -42,7 +42,7 @@ impl Drop for LogOnDrop {
     }
 }
 
-/// Logs whether the lock is held at the moment when it is dropped.
+/// When dropped, logs whether the lock is still held.
 pub(crate) struct Witness {
     name: &'static str,
     key: &'static str,

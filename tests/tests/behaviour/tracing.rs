@@ -1,5 +1,4 @@
-//! The span of a lease, with its key, owner, fencing token, times and outcome, and the warnings
-//! about failures.
+//! The tracing span of a lease, and the warnings about failures.
 
 use std::time::Duration;
 

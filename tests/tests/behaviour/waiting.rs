@@ -10,7 +10,7 @@ use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, 
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Polls so rarely that only a notification can wake it in time.
+/// Waits for the lock. It polls so rarely that only a notification can wake it in time.
 #[distributed_lock(key = "job", on_conflict = "retry", wait = "60s", backoff = "50s..55s", manager = locks)]
 async fn woken(locks: LockManager) -> Result<Instant, LockError> {
     Ok(Instant::now())
@@ -149,8 +149,7 @@ async fn new_waiter_never_misses_release() {
         for round in 0..60 {
             let holder = hold(fixture.another_manager()).await;
             let waiter = spawn(woken(fixture.manager().clone()));
-            // Each round releases at a different moment between the waiter's conflict and its
-            // sleep.
+            // Vary the time of the release, to hit the gap between the waiter's conflict and its sleep.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_micros(round * 50) {
                 tokio::task::yield_now().await;

@@ -1,5 +1,4 @@
-//! Calls that need not wait for each other: they have separate keys, free permits, or one cached
-//! result.
+//! Calls do not wait for each other if they have separate keys, free permits or a cached result.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -40,12 +39,12 @@ async fn concurrent_reads_of_large_cached_result_share_one_reply() {
     let sent = || output_bytes().unwrap().parse::<usize>().unwrap();
     let before = sent();
     join_all((0..20).map(|_| call(String::new()))).await;
-    // A call that begins after the first request needs a second one.
+    // Calls that start after the first request was sent share a second request.
     let copies = (sent() - before) / SIZE;
     assert!((1..=2).contains(&copies), "{copies}");
 }
 
-/// The result is stored before, between and after the waiter's requests.
+/// Each trial stores the result at a different time relative to the waiter's requests.
 #[tokio::test]
 async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
     const RTT: u64 = 100;
@@ -74,7 +73,7 @@ async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
 }
 
 #[tokio::test]
-async fn cached_result_does_not_wait_behind_plain_waiter() {
+async fn cache_hit_does_not_queue_behind_other_waiters() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
         let call = |value: u8| request(locks).run_once(LONG, async move { Ok::<_, ()>(value) });
@@ -88,7 +87,7 @@ async fn cached_result_does_not_wait_behind_plain_waiter() {
 }
 
 #[tokio::test]
-async fn later_call_with_more_permits_does_not_overtake() {
+async fn call_with_higher_permit_limit_does_not_overtake_waiter() {
     each_backend(async |fixture: Fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let first = request(locks).permits(2).acquire().await.unwrap();
@@ -106,7 +105,7 @@ async fn later_call_with_more_permits_does_not_overtake() {
 }
 
 #[tokio::test]
-async fn holder_with_one_permit_admits_calls_with_more() {
+async fn holder_with_permits_1_admits_calls_with_permits_3() {
     each_backend(async |fixture: Fixture| {
         let mut holders = vec![request(fixture.manager()).permits(1).acquire().await.unwrap()];
         for _ in 0..3 {

@@ -14,7 +14,7 @@ use crate::support::{LONG, Waiter, hold, ms, request, start_waiter};
 
 const RTT: Duration = ms(100);
 const CROWD: usize = 150;
-/// A third of the time that the crowd would need if each waiter took its own round trip.
+/// A third of the time that [`CROWD`] waiters would need with one round trip each.
 const BURST_LIMIT: Duration = Duration::from_secs(5);
 const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
 
@@ -79,8 +79,6 @@ async fn waiters_fill_all_free_permits_together() {
 
 #[tokio::test]
 async fn writer_runs_between_earlier_and_later_readers() {
-    // The in-memory backend is left out, because there a writer may take a free lock ahead of the
-    // waiters.
     for topology in SERVERS {
         let fixture = Fixture::remote(topology, ms(5)).await;
         let (writers, locks) = (fixture.manager(), fixture.another_manager());
@@ -103,7 +101,8 @@ async fn writer_runs_between_earlier_and_later_readers() {
     }
 }
 
-/// The next writer sends its request only with the release, so the server does not know it yet.
+/// The server does not know about writers that wait inside the process, so the process itself must
+/// keep the reader behind them.
 #[tokio::test]
 async fn reader_does_not_overtake_writers_of_own_process() {
     const WRITERS: u32 = 12;
@@ -176,7 +175,7 @@ async fn waiting_processes_read_cached_result_without_acquiring() {
 }
 
 #[tokio::test]
-async fn multi_key_calls_with_common_busy_key_share_queue_position() {
+async fn multi_key_waiters_for_same_key_share_queue_position() {
     each_backend(async |fixture| {
         let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
         let transfer = |account: usize| locks.lock_all([format!("account:{account}"), "job".to_owned()]);
@@ -218,8 +217,7 @@ async fn waiter_blocked_on_second_key_delays_no_later_waiter() {
 }
 
 #[tokio::test]
-async fn cached_result_reads_keep_plain_waiters_queue_position() {
-    // On PostgreSQL, a waiter treats each of its polls like a notification.
+async fn waiter_keeps_queue_position_during_cache_hits() {
     let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let replay = || request(locks).run_once(LONG, async { Ok::<_, ()>(()) });
@@ -252,8 +250,7 @@ async fn multi_key_waiters_all_send_requests_during_outage() {
     until_calls_wait(locks, 3).await;
     let requests = || ["lock:a", "lock:b", "lock:c"].map(|own| proxy.requests_with(own));
     let before = requests();
-    // A server that is out of memory refuses to acquire, like an unavailable one. Unlike with a
-    // dead server, the proxy can still count the requests.
+    // Simulate the outage with a full server. Unlike a dead one, it lets the proxy count requests.
     fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
     fixture.server().unwrap().cli(&["FLUSHALL"]);
     let all_send = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
@@ -320,7 +317,7 @@ async fn cancelled_acquire_sends_one_release_per_key() {
         ]
     };
     for request in requests("first") {
-        // Loads the scripts. The long body makes each release a script, too.
+        // Load the scripts. The body is slow, because only then does the release use a script.
         request.run(tokio::time::sleep(ms(100))).await.unwrap();
     }
     for request in requests("second") {

@@ -3,10 +3,10 @@
 use lock_tests::process::{self, Piped};
 use lock_tests::{TIMEOUT, eventually};
 
-/// The process of `src/bin/test-child/contend.rs`.
+/// A child process that runs `src/bin/test-child/contend.rs`.
 pub(crate) struct Contender(Piped);
 
-/// One hold of a contender. The times are nanoseconds on a clock that all processes share.
+/// One period in which a contender held the lock. Times are nanoseconds on a clock that all processes share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hold {
     /// The contender's index in the argument of [`holds`].
@@ -42,8 +42,8 @@ impl Contender {
         found.unwrap()
     }
 
-    /// Waits until the process has held the lock `more` more times. Each value of `more` works only
-    /// once.
+    /// Waits until the process has held the lock `more` additional times. Do not pass the same value
+    /// twice, because the earlier reply would match.
     pub(crate) async fn until_more_holds(&mut self, more: usize) {
         self.send(&format!("count {more}"));
         self.until_line(&format!("counted {more}.")).await;

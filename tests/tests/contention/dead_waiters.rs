@@ -96,7 +96,7 @@ async fn waiter_killed_during_grant_delays_others_briefly() {
 }
 
 #[tokio::test]
-async fn aborting_first_waiter_during_release_blocks_no_other() {
+async fn other_waiters_acquire_when_first_is_aborted_during_release() {
     const ROUNDS: usize = 20;
     let yield_times = async |count| {
         for _ in 0..count {
@@ -112,7 +112,7 @@ async fn aborting_first_waiter_during_release_blocks_no_other() {
             if round % 2 == 0 {
                 until_processes_wait(fixture, 1).await;
             }
-            // The rounds move the abort from after the release to before it.
+            // Early rounds abort after the release, and later rounds before it.
             let release = yield_times(round).then(|()| guard.release());
             let abort = yield_times(ROUNDS - round).map(|()| drop(first));
             tokio::join!(release, abort).0.unwrap();
@@ -123,7 +123,7 @@ async fn aborting_first_waiter_during_release_blocks_no_other() {
 }
 
 #[tokio::test]
-async fn dropping_runtime_of_first_waiter_blocks_no_other() {
+async fn other_waiters_acquire_when_runtime_of_first_is_dropped() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

@@ -1,5 +1,4 @@
-//! Many tasks on one lock: they run one at a time, each gets its turns, and fencing tokens increase
-//! in that order.
+//! Many tasks contend for one lock. They run one at a time, with increasing fencing tokens.
 
 use futures_util::future::join_all;
 use lock_runtime::{LockManager, current};

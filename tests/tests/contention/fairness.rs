@@ -64,7 +64,7 @@ async fn processes_get_equal_shares_without_hand_off() {
 #[tokio::test]
 async fn processes_get_equal_shares_with_hand_off() {
     let mut turns = contended_holds(true).await;
-    // How many holds fit into a turn depends on the processor time that its process gets.
+    // Count consecutive holds of a process as one turn, because their number depends on CPU time.
     turns.dedup_by_key(|hold| hold.process);
     let counts = counts(&turns);
     assert!(spread(&counts) <= 30, "turns of each process: {counts:?}");
@@ -87,7 +87,7 @@ async fn processes_acquire_in_arrival_order() {
 }
 
 #[tokio::test]
-async fn hand_off_keeps_local_order_and_admits_next_process() {
+async fn hand_off_keeps_arrival_order_while_other_process_waits() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let (one, two) = (manager(&fixture, true).await, manager(&fixture, true).await);
@@ -105,7 +105,7 @@ async fn hand_off_keeps_local_order_and_admits_next_process() {
 }
 
 #[tokio::test]
-async fn busy_process_overtakes_single_waiter_only_by_bounded_count() {
+async fn hand_offs_in_busy_process_do_not_starve_other_process() {
     let server = RedisServer::start();
     let mut busy = Contender::start(&server.url(), true).await;
     let mut single = Contender::start(&server.url(), true).await;
@@ -136,7 +136,7 @@ async fn busy_process_overtakes_single_waiter_only_by_bounded_count() {
         .map(count_overtakers)
         .collect();
     counts.sort_unstable();
-    // The busy process may use its current lease and one that it has queued for. Each serves the 32
-    // calls that were waiting at its grant.
+    // The busy process may use two leases first: its current one and the one it has queued for. Each
+    // lease is handed off to at most 32 calls.
     assert!(counts[counts.len() / 2] <= 2 * 32, "{counts:?}");
 }

@@ -13,8 +13,8 @@ use crate::support::{
     soon, start_waiter, until_processes_wait, until_queued,
 };
 
-/// Lets `waiters` calls of one process hold the lock for `body` each. Returns how many consecutive
-/// holds had the same token on the server.
+/// Runs `waiters` calls that each hold the lock for `body`. Returns, for each lease on the server,
+/// how many calls used it.
 async fn holds_per_lease(hand_off: bool, waiters: usize, body: Duration) -> Vec<usize> {
     let fixture = Fixture::redis().await;
     let (locks, server) = (manager(&fixture, hand_off).await, fixture.server().unwrap());
@@ -43,10 +43,10 @@ async fn holds_per_lease(hand_off: bool, waiters: usize, body: Duration) -> Vec<
 }
 
 #[tokio::test]
-async fn lease_serves_at_most_64_holds() {
+async fn hand_off_passes_lease_to_at_most_64_calls() {
     let runs = holds_per_lease(true, 300, Duration::ZERO).await;
     assert!(runs.iter().all(|run| *run <= 64), "{runs:?}");
-    // The number of holds that fit into a lease's 100 ms depends on the machine.
+    // The bound is loose, because the number of hand-offs in 100 ms depends on the machine.
     assert!(runs.len() < 300, "no lease was handed off");
 }
 
@@ -59,12 +59,12 @@ async fn lease_is_handed_off_for_at_most_100_ms() {
 }
 
 #[tokio::test]
-async fn each_hold_has_own_token_without_hand_off() {
+async fn each_call_gets_new_token_when_hand_off_is_disabled() {
     assert_eq!(holds_per_lease(false, 50, Duration::ZERO).await, [1; 50]);
 }
 
 #[tokio::test]
-async fn lease_is_not_handed_off_to_call_after_grant() {
+async fn hand_off_skips_call_that_started_after_grant() {
     let fixture = Fixture::redis().await;
     let locks = manager(&fixture, true).await;
     let server = fixture.server().unwrap();
@@ -72,8 +72,7 @@ async fn lease_is_not_handed_off_to_call_after_grant() {
         let guard = hold(&locks).await;
         let got = Instant::now();
         let before = server.get("lock:job");
-        // A call that starts within a millisecond of the grant still counts as having waited for
-        // it.
+        // A call that starts within 1 ms of the grant is still eligible for a hand-off.
         eventually("a millisecond has passed", SOON, async || got.elapsed() > ms(1)).await;
         let waiter = start_waiter(request(&locks));
         guard.release().await.unwrap();
@@ -84,7 +83,7 @@ async fn lease_is_not_handed_off_to_call_after_grant() {
 }
 
 #[tokio::test]
-async fn late_call_does_not_inherit_stale_fence_of_cancelled_waiter() {
+async fn new_call_does_not_get_cancelled_waiters_fencing_token() {
     let fixture = Fixture::redis().await;
     let (locks, other) = (manager(&fixture, true).await, fixture.another_manager());
     let server = fixture.server().unwrap();
@@ -195,7 +194,7 @@ async fn handed_off_lease_is_renewed() {
     assert_acquire_in_order(waiters).await;
 }
 
-/// Stays in the critical section until its slow `drop` has ended.
+/// Leaves the critical section only at the end of its slow `drop`.
 struct SlowDrop(Option<Entry>);
 
 impl SlowDrop {

@@ -1,4 +1,4 @@
-//! An application that rarely uses a lock is idle in between.
+//! The library's threads sleep while no lock is in use.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ fn context_switches(process: u32) -> HashMap<String, u64> {
     tasks.filter_map(of).collect()
 }
 
-/// Uses locks on `url` in a process of its own, and then counts how often that wakes up.
+/// Uses locks in a child process, and asserts that its threads then rarely wake up.
 async fn assert_idle(url: &str) {
     let mut program = Contender::start(url, true).await;
     program.send("use");
@@ -50,7 +50,7 @@ async fn assert_idle(url: &str) {
     assert!(all <= window.as_secs() + 2, "{url}: woken in {window:?}: {woken:?}");
 }
 
-/// One test for all topologies, so that they share the window.
+/// All topologies are in one test, so that the suite waits for [`WINDOW`] only once.
 #[tokio::test]
 async fn idle_process_wakes_at_most_once_per_second() {
     let (server, sentinels) = (RedisServer::start(), SentinelGroup::start());

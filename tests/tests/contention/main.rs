@@ -1,9 +1,8 @@
-//! High contention on one lock: mutual exclusion, order, fairness, and waiters that fail or are
-//! cancelled.
+//! High contention on one lock: mutual exclusion, order, fairness, and waiters that fail or are cancelled.
 //!
-//! "Another process" is another manager where the library cannot tell the difference, and a real
-//! process where a test kills or measures it. Time bounds allow for a busy machine, but stay far
-//! below the delay that the fault would cause if the library did not handle it.
+//! A second manager usually stands in for another process. Tests that kill or measure a process start
+//! a real one. Time limits allow for a busy machine, but are far below the delay that a bug would
+//! cause.
 
 #![allow(
     clippy::unwrap_used,
@@ -20,7 +19,7 @@ mod exclusion;
 mod fairness;
 mod foreign_clients;
 mod hand_off;
-#[cfg(target_os = "linux")] // only its kernel tells how often each thread woke
+#[cfg(target_os = "linux")] // Only Linux reports the wake-ups of each thread.
 mod idle;
 mod mixed_policies;
 mod order;

@@ -97,7 +97,7 @@ async fn mixed_policies_run_one_body_at_a_time() {
                             },
                             _ => ran += usize::from(skips(&locks, &section).await.unwrap().is_some()),
                         }
-                        // Refused calls in a tight loop would take the processor from the holders.
+                        // Without a pause, the refused calls would starve the holders of CPU time.
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     ran

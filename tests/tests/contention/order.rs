@@ -40,8 +40,8 @@ async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
                     }
                 }
             });
-            // Force the release, because a holder that never waited deletes its lock before it
-            // checks for waiters.
+            // Use `force_release`. A normal release of an uncontended lock deletes the key before it
+            // checks for waiters, so the later call could get in between.
             assert!(two.force_release("job").await.unwrap());
             drop(guard);
             let first = within(TIMEOUT, "the waiter", waiter).await.unwrap().unwrap();
@@ -53,7 +53,7 @@ async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_join_queued_waiter_keep_arrival_order() {
+async fn waiters_behind_already_queued_call_keep_arrival_order() {
     each_hand_off_setting(async |fixture, locks| {
         let guard = hold(fixture.another_manager()).await;
         let waiters = start_waiters(fixture, (0..WAITERS).map(|_| request(&locks))).await;

@@ -14,8 +14,8 @@ async fn on_each_server(test: impl AsyncFn(&Fixture)) {
     tokio::join!(run(Topology::Redis), run(Topology::Postgres));
 }
 
-/// Divides the duration of a call by the round-trip time. A busy machine or a first call can only add
-/// time, so the fastest call counts, and a count that is too high is measured again with more latency.
+/// Asserts that the fastest `call` takes `expected` round trips, measured by its duration. A count
+/// that is too high is measured again with more latency, because the machine may be busy.
 async fn assert_round_trips(what: &str, fixture: &Fixture, expected: u128, call: impl AsyncFn()) {
     let mut fewest = u128::MAX;
     for rtt in [100, 100, 200, 400, 400, 800, 800].map(ms) {
@@ -33,7 +33,7 @@ async fn assert_round_trips(what: &str, fixture: &Fixture, expected: u128, call:
 }
 
 #[tokio::test]
-async fn waiting_call_takes_one_round_trip_in_every_mode() {
+async fn uncontended_call_with_wait_takes_one_round_trip() {
     on_each_server(async |fixture| {
         let locks = fixture.manager();
         for (mode, request) in [
@@ -50,7 +50,7 @@ async fn waiting_call_takes_one_round_trip_in_every_mode() {
 }
 
 #[tokio::test]
-async fn once_takes_two_round_trips_and_repeat_takes_one() {
+async fn once_takes_two_round_trips_and_cache_hit_takes_one() {
     on_each_server(async |fixture| {
         let (locks, runs) = (fixture.manager(), AtomicU32::new(0));
         let call = async |number: u32| {
@@ -83,7 +83,7 @@ async fn queueing(#[state] locks: &LockManager) -> Result<Outcome<()>, LockError
 }
 
 #[tokio::test]
-async fn non_waiting_call_also_awaits_its_release() {
+async fn uncontended_call_without_wait_takes_two_round_trips() {
     on_each_server(async |fixture| {
         let locks = fixture.manager();
         assert_round_trips("fail", fixture, 2, async || failing(locks).await.unwrap()).await;

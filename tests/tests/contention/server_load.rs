@@ -22,7 +22,8 @@ fn scripts(server: &RedisServer) -> u64 {
     stats.lines().filter_map(calls).sum()
 }
 
-/// Returns how many scripts this many waiters cause while they queue and then wait for [`WINDOW`].
+/// Starts `waiters` calls, and returns how many scripts the server runs until they have waited for
+/// [`WINDOW`].
 async fn cost(server: &RedisServer, waiters: usize, request: &LockRequest) -> u64 {
     scripts(server);
     let waiters: Vec<_> = (0..waiters).map(|_| start_waiter(request.clone())).collect();

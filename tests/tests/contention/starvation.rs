@@ -53,7 +53,7 @@ async fn call_for_four_busy_keys_does_not_starve() {
 }
 
 #[tokio::test]
-async fn reserved_key_does_not_deadlock_nested_call() {
+async fn key_reserved_by_multi_key_waiter_does_not_deadlock_nested_call() {
     async fn nested(locks: &LockManager) {
         let body = async {
             sleep(ms(30)).await;
@@ -99,7 +99,7 @@ async fn cluster_waiter_does_not_reserve_free_key_of_same_slot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_clock_orders_simultaneous_waiters_alike_on_all_keys() {
+async fn simultaneous_multi_key_waiters_do_not_block_each_other() {
     let fixture = Fixture::memory().await;
     let (one, two) = (fixture.manager(), fixture.another_manager());
     let holder = one.lock("a").acquire().await.unwrap();
@@ -116,7 +116,8 @@ async fn paused_clock_orders_simultaneous_waiters_alike_on_all_keys() {
     assert_eq!(began.elapsed(), ms(0));
 }
 
-/// The call for both keys gets its position on `a` from the release, and not from a refusal.
+/// The multi-key call joins the queue for `a` when the previous waiter releases, without ever being
+/// refused that key.
 #[tokio::test]
 async fn multi_key_waiter_after_release_does_not_deadlock_nested_call() {
     each_backend(async |fixture| {
@@ -192,7 +193,7 @@ async fn try_acquire_cannot_slip_between_release_and_waiter() {
 }
 
 #[tokio::test]
-async fn polling_foreign_client_gets_turns_in_empty_namespace() {
+async fn polling_foreign_client_does_not_starve_with_empty_namespace() {
     for turns in [Some(false), None] {
         let server = RedisServer::start();
         let mut builder = LockManager::builder().url(server.url()).namespace("");
@@ -221,14 +222,14 @@ async fn polling_foreign_client_gets_turns_in_empty_namespace() {
 }
 
 #[tokio::test]
-async fn process_does_not_acquire_in_gap_left_for_pollers() {
+async fn try_acquire_fails_while_lock_is_reserved_for_pollers() {
     let server = RedisServer::start();
     let connect = || LockManager::builder().url(server.url()).namespace("").connect();
     let (locks, others) = (connect().await.unwrap(), connect().await.unwrap());
     let holder = hold(&locks).await;
     let _waiter = start_waiter(request(&others));
     until_waited_for(&locks, "job").await;
-    // Add a gap for pollers that outlasts the test.
+    // Add a queue entry that leaves the lock free for polling clients until after the test.
     let queue = server.cli(&["KEYS", "*waiters*"]);
     server.cli(&["ZADD", &queue, "0", "gap\n9999999999999 0 0 0 0 "]);
     holder.release().await.unwrap();
@@ -254,15 +255,15 @@ async fn hold_at_least_callers_do_not_starve_distant_waiter() {
     .await;
 }
 
-/// Readers overtake a writer until it is in the wait queue. The server is new, so it has not cached
-/// the writer's script.
+/// New readers overtake a writer until it is queued. That must take at most two requests, even if the
+/// server has not cached the writer's script.
 #[tokio::test]
-async fn writer_behind_readers_is_queued_by_its_second_request() {
+async fn writer_joins_wait_queue_within_two_requests() {
     let fixture = Fixture::redis().await;
     let (readers, proxy) = (fixture.manager(), Proxy::to(fixture.server().unwrap()));
     let _reader = request(readers).shared().acquire().await.unwrap();
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
-    // The line ends match the lock's name, and no channel that contains it.
+    // The surrounding CRLFs match the lock's key, but not a channel name that contains it.
     proxy.freeze_after_the(2, "\r\nlock:job\r\n");
     poll_until(request(&writers).acquire(), until_waited_for(readers, "job")).await;
     assert!(readers.lock("job").shared().try_acquire().await.unwrap().is_none());
@@ -280,7 +281,7 @@ async fn conflict_does_not_name_reader_that_has_released() {
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
     proxy.set_rtt(ms(80));
     let _patient = start_waiter(request(&writers));
-    // This call times out between the first and the second reply to the other writer.
+    // This call times out after the first reply to `_patient`, but before the second.
     let error = request(&writers).wait(ms(120)).acquire().await.unwrap_err();
     assert!(!error.to_string().contains("gone"), "{error}");
 }

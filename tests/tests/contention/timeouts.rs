@@ -12,7 +12,7 @@ use crate::support::{
     until_processes_wait,
 };
 
-/// The longest that a conflict may come after its deadline.
+/// How late after its deadline a waiter may report the conflict.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Waits for a lock that stays held, and asserts that the conflict comes on time.

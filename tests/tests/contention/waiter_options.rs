@@ -14,7 +14,7 @@ use crate::support::{
 /// A function that sets a waiter's options, and the ttl that it sets.
 type Options = (fn(LockRequest) -> LockRequest, Duration);
 
-/// Each waiter differs from its predecessor in another way.
+/// The waiters' options in queue order, to cover different changes from one holder to the next.
 const OPTIONS: &[Options] = &[
     (|lock| lock.ttl(ms(2000)), ms(2000)),
     (|lock| lock.ttl(ms(2000)).never_renew(), ms(2000)),
@@ -32,7 +32,7 @@ const OPTIONS: &[Options] = &[
 ];
 
 #[tokio::test]
-async fn each_waiter_starts_with_validity_of_own_ttl() {
+async fn each_waiter_gets_lease_with_its_own_ttl() {
     const NEVER_RENEWED: [usize; 4] = [1, 2, 7, 8];
     each_hand_off_setting(async |fixture, locks| {
         let guard = hold(fixture.another_manager()).await;
@@ -42,7 +42,7 @@ async fn each_waiter_starts_with_validity_of_own_ttl() {
         for (id, waiter) in waiters.into_iter().enumerate() {
             let guard = soon("the next waiter", waiter).await.unwrap();
             let (ttl, left) = (OPTIONS[id].1, guard.lease().remaining());
-            // A server that passes the lock on may first grant a short lease, which is renewed at once.
+            // A waiter may first be granted a short lease, which it renews at once.
             let expected = ttl.min(ms(2000)) / 3..=ttl - drift(ttl);
             assert!(expected.contains(&left), "{id}: {left:?} of {ttl:?} are left");
             if NEVER_RENEWED.contains(&id) {
@@ -54,7 +54,7 @@ async fn each_waiter_starts_with_validity_of_own_ttl() {
                 assert!(on_server <= ttl, "{id}: {on_server:?} exceeds {ttl:?}");
                 let left = guard.lease().remaining();
                 let on_server = on_server.max(server.ttl("lock:job").unwrap());
-                // A renewal may come between the reads, so the server's longer time counts.
+                // A renewal may come between the two reads of the server's ttl, so use the larger one.
                 assert!(left <= on_server + ms(100), "{id}: {left:?} exceeds {on_server:?}");
             }
             tokio::time::sleep(ms(15)).await;
@@ -66,7 +66,7 @@ async fn each_waiter_starts_with_validity_of_own_ttl() {
 }
 
 #[tokio::test]
-async fn waiters_lease_soon_reaches_its_full_ttl() {
+async fn lease_granted_to_waiter_soon_reaches_full_ttl() {
     each_hand_off_setting(async |fixture, locks| {
         let guard = hold(fixture.another_manager()).await;
         let ttl = Duration::from_secs(60);
@@ -131,7 +131,7 @@ async fn unrenewed_lease_expires_despite_renewing_previous_holder() {
 }
 
 #[tokio::test]
-async fn max_hold_counts_from_start_of_own_hold() {
+async fn max_hold_restarts_for_each_waiter() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

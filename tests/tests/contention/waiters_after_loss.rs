@@ -11,7 +11,8 @@ use crate::support::{
     until_queued,
 };
 
-/// Renews every 100 ms to notice a loss soon, and polls because a tampered key sends no wake-up.
+/// Returns a request that renews every 100 ms to notice a loss soon. It polls, because deleting a key
+/// sends no wake-up.
 fn alert_request(locks: &LockManager) -> LockRequest {
     polling_request(locks).ttl(Duration::from_secs(20)).renew_every(ms(100))
 }
@@ -105,7 +106,7 @@ async fn body_with_lost_lease_does_not_block_local_waiters() {
 }
 
 #[tokio::test]
-async fn waiters_do_not_acquire_while_foreign_client_replaces_holder() {
+async fn waiters_keep_waiting_after_foreign_client_overwrites_lock() {
     let server = RedisServer::start();
     let (guard, waiters) = holder_and_waiters(&server.url(), true).await;
     server.cli(&["SET", "lock:job", "foreign", "PX", "600000"]);

@@ -31,7 +31,8 @@ async fn holder_and_waiters(server: &RedisServer) -> (Proxy, LockGuard, Vec<Wait
 /// Releases the lock, and waits until the proxy has dropped the resulting message.
 async fn release_and_lose_message(proxy: &Proxy, guard: LockGuard) {
     let lost = proxy.lost_replies();
-    // A poll between the delete and the grant would take the lock, and no message would be sent.
+    // Block the waiters' polls. A poll could take the lock during the release, and then no message
+    // would be sent.
     proxy.freeze();
     guard.release().await.unwrap();
     eventually("the message is lost", SOON, async || proxy.lost_replies() > lost).await;
@@ -94,7 +95,7 @@ async fn waiters_acquire_after_all_replies_are_lost() {
 }
 
 #[tokio::test]
-async fn poll_finds_grant_whose_message_was_lost() {
+async fn waiter_acquires_by_polling_when_grant_message_is_lost() {
     let server = RedisServer::start();
     let (proxy, guard, waiters) = holder_and_waiters(&server).await;
     let connections = proxy.connections();
@@ -160,7 +161,7 @@ async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
 }
 
 #[tokio::test]
-async fn waiter_wakes_at_expiry_of_holder_that_acquired_meanwhile() {
+async fn waiter_wakes_when_lease_of_next_holder_expires() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     let guard = hold(&connect(&server).await).await;
@@ -191,7 +192,7 @@ async fn waiters_wake_when_unrenewed_lease_expires_and_not_earlier() {
 }
 
 #[tokio::test]
-async fn waiter_wakes_at_expiry_without_active_expiry_on_server() {
+async fn waiter_wakes_even_if_redis_expires_keys_lazily() {
     let server = RedisServer::start();
     server.cli(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
     let (holder, locks) = (connect(&server).await, connect(&server).await);

@@ -22,7 +22,7 @@ fn calls(server: &RedisServer, command: &str) -> usize {
 }
 
 #[tokio::test]
-async fn batched_renewal_loses_only_leases_with_bad_keys() {
+async fn deleted_or_overwritten_key_does_not_fail_renewal_batch() {
     let (server, manager) = redis().await;
     let mut guards = Vec::new();
     for number in 0..LEASES {
@@ -161,7 +161,7 @@ async fn cancelled_unsent_acquire_sends_no_release() {
     let call = |number| locks.lock(format!("job:{number}")).ttl(LONG).acquire();
     let sent = eventually("acquires arrive", TIMEOUT, async || calls(server, "set") > 0);
     poll_until(join_all((0..5 * IN_FLIGHT).map(call)), sent).await;
-    // This request follows the others on their connection.
+    // `inspect` uses the same connection, so its reply shows that all sent acquires have run.
     locks.inspect("job").await.unwrap();
     eventually("all locks are free", TIMEOUT, async || {
         !server.keys().iter().any(|key| key.starts_with("lock:job:"))

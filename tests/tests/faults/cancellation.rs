@@ -1,5 +1,4 @@
-//! A call that is cancelled at any await point leaves no lock or waiter behind, and causes no
-//! second success of a `once` function.
+//! A cancelled call leaves no lock or waiter behind, and never makes a `once` body succeed twice.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
@@ -15,9 +14,9 @@ use lock_tests::{
 
 use crate::support::CountOnDrop;
 
-/// More drop points than a release has.
+/// An upper bound on the number of points at which a release can be cancelled.
 const MANY: usize = 200;
-/// A round trip time that makes each request suspend its call.
+/// Enough latency that a call returns `Pending` at every request.
 const RTT: Duration = Duration::from_millis(10);
 
 /// A body with five await points.
@@ -88,8 +87,8 @@ async fn cancelled_call_frees_lock_on_every_topology() {
     each_topology(ms(20), async |fixture| {
         let runs = AtomicUsize::new(0);
         let locks = fixture.builder().default_ttl(LONG).connect().await.unwrap();
-        // This check waits, because a cancelled request may still be in flight. Its wait is far
-        // below the ttl of a leaked lock.
+        // Wait for the lock, because a cancelled request may still be in flight. A leaked lock would
+        // outlast this wait.
         let is_free = async || {
             fixture
                 .another_manager()
@@ -158,7 +157,7 @@ async fn tasks_aborted_at_any_time_free_their_locks() {
     .await;
 }
 
-/// The state of one call, which has keys of its own.
+/// The state of one call. `id` gives each call its own keys.
 #[derive(Clone)]
 struct Work {
     locks: LockManager,
@@ -204,7 +203,8 @@ fn calls() -> [(&'static str, Call); 9] {
     }
 }
 
-/// Drops one call at `point`, and checks what is left. Returns true if the call has ended before.
+/// Drops a call at `point`, and asserts that it leaves no lock or waiter. Returns true if the call
+/// finished before `point`.
 async fn drop_and_check(
     fixture: &Fixture,
     (name, call): (&str, Call),
@@ -239,7 +239,7 @@ async fn drop_and_check(
     };
     drop(holder);
 
-    // A waiter that was left behind would be granted the lock, for ten minutes.
+    // A leaked waiter would get the lock for ten minutes, and this acquire would fail.
     let next = soon(&case, other.lock_all(keys.clone()).wait(BELOW_DEFAULT_WAIT).acquire())
         .await
         .expect(&case);

@@ -86,7 +86,7 @@ async fn missing_database_error_mentions_database() {
 }
 
 #[tokio::test]
-async fn unneeded_password_is_accepted_or_explained() {
+async fn unneeded_password_connects_or_error_suggests_removing_it() {
     let server = RedisServer::start();
     // Redis 6 and later take any password for a default user that has none; older ones refuse.
     let connected = LockManager::connect(&server.url_with(&format!(":{SECRET}@"), "")).await;
@@ -97,7 +97,7 @@ async fn unneeded_password_is_accepted_or_explained() {
 }
 
 #[tokio::test]
-async fn url_user_is_used() {
+async fn connect_logs_in_as_user_from_url() {
     let server = RedisServer::start_with(|config| {
         config
             .set("user", format!("shop on >{SECRET} ~* &* +@all"))
@@ -111,7 +111,7 @@ async fn url_user_is_used() {
 }
 
 #[tokio::test]
-async fn url_database_is_used() {
+async fn connect_selects_database_from_url() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url_with("", "/3")).await.unwrap();
     let _guard = manager.lock("job").acquire().await.unwrap();
@@ -165,7 +165,7 @@ async fn debug_output_hides_password() {
 }
 
 #[tokio::test]
-async fn changed_password_is_unavailable_and_stays_hidden() {
+async fn call_after_password_change_fails_without_showing_password() {
     let server = with_password();
     let url = server.url_with(&format!(":{SECRET}@"), "");
     let manager = LockManager::connect(&url).await.unwrap();
@@ -192,7 +192,7 @@ async fn read_only_user_gets_unavailable() {
 }
 
 #[test]
-fn builder_without_url_names_missing_call() {
+fn missing_url_error_names_builder_method() {
     let error = runtime().block_on(LockManager::builder().connect()).unwrap_err();
     let wrong = matches!(error, LockError::InvalidUrl { .. } | LockError::InvalidOption { .. });
     assert!(wrong, "{error:?}");
@@ -294,7 +294,7 @@ async fn maxclients_error_names_setting() {
     let server = RedisServer::start();
     let _first = LockManager::connect(server.url()).await.unwrap();
     server.cli(&["CONFIG", "SET", "maxclients", "1"]);
-    // Whether the server's reply or its reset arrives first is a race.
+    // Repeat, because either the error reply or the connection reset may arrive first.
     for _ in 0..20 {
         let error = LockManager::connect(server.url()).await.unwrap_err();
         assert!(error.to_string().contains("`maxclients`"), "{error}");

@@ -52,7 +52,7 @@ fn protect(server: &RedisServer, password: &str) {
 }
 
 #[tokio::test]
-async fn password_rotation_fails_no_call() {
+async fn calls_succeed_across_password_rotation() {
     let (server, vault) = (RedisServer::start(), Vault::new("first"));
     protect(&server, "first");
     let manager = vault.builder(&server.url()).connect().await.unwrap();

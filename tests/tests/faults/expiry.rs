@@ -13,8 +13,7 @@ use crate::support::{CountOnDrop, redis};
 
 /// The ttl of the annotated functions in this file.
 const TTL: Duration = Duration::from_secs(2);
-/// A lease expires before its key by the drift allowance. With this ttl that is 82 ms, enough for a
-/// busy machine.
+/// A ttl whose drift allowance (82 ms) is large enough to cover the delays of a busy machine.
 const SLOW_TTL: Duration = Duration::from_secs(8);
 
 /// How a call ended.
@@ -81,7 +80,7 @@ async fn compensation_runs_while_server_hangs() {
 }
 
 #[tokio::test]
-async fn continuing_body_observes_loss_while_server_hangs() {
+async fn on_lost_continue_lets_body_finish_while_server_hangs() {
     let (server, manager) = redis().await;
     let call = continued(&manager, &server);
     let (end, held) = within(TTL * 2 + SOON, "the call", call).await.unwrap();
@@ -110,7 +109,7 @@ async fn busy_body_is_not_polled_after_ttl_while_server_hangs() {
 }
 
 #[tokio::test]
-async fn unrenewed_holder_loses_only_its_own_permit() {
+async fn expired_permit_does_not_affect_other_permits() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let renewed = one.lock("job").permits(2).ttl(ms(3_000)).acquire().await.unwrap();

@@ -22,10 +22,9 @@ fn fails_fast(locks: &LockManager) -> bool {
     ended.is_some_and(|ended| ended.is_err_and(|error| error.is_unavailable()))
 }
 
-/// Makes one call after another, until a call fails without a request.
-fn until_open(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
-    // Read the clock before the future is first polled: among many callers, the last one is polled
-    // well after the outage began.
+/// Repeats a call until it fails fast, without sending a request.
+fn until_failing_fast(locks: &LockManager, key: &str) -> impl Future<Output = ()> {
+    // Read the clock outside the future, which may first be polled long after the outage began.
     let began = Instant::now();
     within(TIMEOUT * 2, "a call that is not sent", async move {
         // The ttl is short, because the release after a lost reply is retried for one ttl.
@@ -49,7 +48,7 @@ async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
     let locks = fixture.manager();
     let set_outage = |is_down| fixture.proxies().iter().for_each(|proxy| set_outage(proxy, is_down));
     set_outage(true);
-    until_open(locks, "cache").await;
+    until_failing_fast(locks, "cache").await;
     assert!(fails_fast(locks), "{topology:?}");
     if topology != Topology::Redlock {
         let once = locks
@@ -76,21 +75,21 @@ async fn calls_fail_fast_after_five_seconds_without_replies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousand_callers_share_probes_and_recover_after_outage() {
+async fn outage_probes_stay_bounded_with_thousand_callers() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(40)).await;
         let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
         let keys: Vec<_> = (0..1_000).map(|key| key.to_string()).collect();
         let began = Instant::now();
         proxy.freeze();
-        join_all(keys.iter().map(|key| until_open(locks, key))).await;
+        join_all(keys.iter().map(|key| until_failing_fast(locks, key))).await;
 
         proxy.thaw();
         let call = async |key: &String| locks.lock(key.as_str()).wait(TIMEOUT).run(async {}).await;
         for call in join_all(keys.iter().map(call)).await {
             call.unwrap();
         }
-        // Twelve probes at first, then five a second. Each has an acquire and a few releases.
+        // The manager sends 12 probes at first, then 5 per second. Allow 5 requests for each probe.
         let requests = proxy.requests_with("probe:");
         let limit = 5 * (12 + 5 * began.elapsed().as_secs());
         assert!(requests as u64 <= limit, "{topology:?}: {requests} requests");
@@ -101,7 +100,7 @@ async fn thousand_callers_share_probes_and_recover_after_outage() {
 async fn calls_fail_fast_until_server_accepts_writes() {
     let (server, locks) = redis().await;
     read_only(&server);
-    until_open(&locks, "cache").await;
+    until_failing_fast(&locks, "cache").await;
     for _ in 0..20 {
         assert!(fails_fast(&locks));
         sleep(ms(50)).await;
@@ -117,7 +116,7 @@ async fn calls_fail_fast_until_server_accepts_writes() {
 async fn idle_manager_stops_probing_and_sends_next_call() {
     let (_server, proxy, locks) = behind_proxy().await;
     refuse(&proxy, true);
-    until_open(&locks, "cache").await;
+    until_failing_fast(&locks, "cache").await;
     eventually("no more connections", TIMEOUT, async || {
         let before = proxy.refused();
         sleep(Duration::from_secs(2)).await;

@@ -11,7 +11,7 @@ use lock_tests::{
     DropPoint, Proxy, RedisServer, TIMEOUT, at_rate, drop_at, drop_at_each_await, eventually_blocking, process,
 };
 
-/// A plain client through the proxy, which waits two seconds for a reply.
+/// Connects a plain Redis client through the proxy, with a read timeout of 2 s.
 fn client(proxy: &Proxy) -> redis::Connection {
     let client = redis::Client::open(proxy.url()).unwrap();
     let connection = client.get_connection().unwrap();
@@ -102,7 +102,7 @@ fn distant_sockets(rtt: Duration) -> (TcpStream, Proxy, TcpStream) {
 #[test]
 fn proxy_latency_delays_both_directions_without_limiting_throughput() {
     let rtt = Duration::from_secs(2);
-    // At least 256 reads: with a delay after each of them, they would take minutes.
+    // The proxy needs at least 256 reads for this data. Delaying each in turn would take minutes.
     let sent: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(67_000);
     for is_request in [true, false] {
         let start = Instant::now();

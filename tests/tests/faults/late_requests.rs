@@ -9,8 +9,8 @@ use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventuall
 
 use crate::support::{CALL_TIMEOUT, behind_proxy, wakeup_channel};
 
-/// The proxy holds back the first acquire, and a retry on another connection succeeds. `end` ends
-/// that lease. Then the first acquire arrives, and must leave no lock.
+/// Holds back the first acquire until its retry has succeeded and `end` has ended that lease. Asserts
+/// that the late acquire leaves no lock.
 async fn deliver_first_acquire_after(end: impl AsyncFnOnce(&RedisServer, LockGuard)) {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();
@@ -88,14 +88,14 @@ async fn late_renewal_does_not_shorten_newer_renewal() {
         let request = fixture.manager().lock("job").ttl(LONG).never_renew();
         let guard = request.acquire().await.unwrap();
         fixture.proxies().iter().for_each(Proxy::hold_back);
-        // The first renewal is held back, so a retry on a new connection confirms these.
+        // The proxy holds back the first renewal, so `extend` succeeds only on a new connection.
         eventually("a retry is confirmed", TIMEOUT, async || guard.extend().await.is_ok()).await;
         guard.extend().await.unwrap();
         fixture.proxies().iter().for_each(Proxy::let_through);
         let observer = fixture.builder().connect().await.unwrap();
         for _ in 0..5 {
             let on_server = observer.inspect("job").await.unwrap().unwrap().remaining();
-            // The holder allows 1 % of the ttl for drift, which would hide the delay.
+            // Add back the drift allowance of 1 %, which would otherwise hide a shortened ttl.
             let promised = guard.lease().remaining() + LONG / 100;
             assert!(on_server >= promised, "{topology:?}: {on_server:?} < {promised:?}");
         }
@@ -106,8 +106,7 @@ async fn late_renewal_does_not_shorten_newer_renewal() {
 /// Shuts the manager down while its acquire waits for a paused server. Returns the server and the
 /// result of the acquire.
 async fn shut_down_during_acquire() -> (RedisServer, Result<(), LockError>) {
-    /// A shutdown with a zero grace period waits less than this for bodies, but longer for
-    /// releases.
+    /// Longer than a shutdown without grace waits for bodies, but shorter than it waits for releases.
     const SLOW: Duration = ms(700);
     let (server, proxy, manager) = behind_proxy().await;
     let before = server.last_fence_id();
@@ -149,8 +148,8 @@ async fn acquire_arriving_during_shutdown_leaves_no_lock() {
         .await
         .unwrap();
     guard.release().await.unwrap();
-    // The requests are two acquires, the release, and two cleanups. The second cleanup shows that
-    // the first one got its reply.
+    // Expect two acquires, one release and two cleanups. The second cleanup is sent only after the
+    // first has its reply.
     eventually("a cleanup got its reply", TIMEOUT, async || {
         proxy.requests_with("lock:job") >= 5
     })
@@ -176,8 +175,7 @@ async fn resent_force_release_does_not_affect_next_holder() {
     // Loads the scripts of `force_release` into the server.
     let _another = direct.lock("another").ttl(LONG).acquire().await.unwrap();
     assert!(operator.force_release("another").await.unwrap());
-    // Only the release request contains the wake-up channel. The server applies it, the proxy drops
-    // the reply, and the retry is held back.
+    // The channel name appears only in the release request. Drop its reply, and hold back its retry.
     let release = wakeup_channel("job");
     proxy.lose_reply_and_freeze(&release);
     let forced = spawn(async move { operator.force_release("job").await });

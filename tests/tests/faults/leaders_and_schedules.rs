@@ -70,7 +70,8 @@ async fn partitioned_leader_steps_down_before_next_one_leads() {
             )
         };
         let replicas = [replica().await, replica().await];
-        // Reads the old leader last, so that a correct change of the leader cannot look like two.
+        // Check the new leader first, so that a change of leader between the two reads does not look
+        // like two leaders.
         let leads_alone = async |new: usize| {
             let leads = replicas[new].1.is_leader();
             assert!(!(leads && replicas[1 - new].1.is_leader()), "two leaders");
@@ -109,7 +110,7 @@ async fn tick_success_is_recorded_after_outage_without_rerun() {
 }
 
 #[tokio::test]
-async fn success_recorded_in_future_blocks_ticks_and_warns() {
+async fn success_with_future_timestamp_blocks_ticks_and_warns() {
     let ((server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
     let (began, mut runs) = unbounded_channel();
     let job = |period| {
@@ -122,7 +123,7 @@ async fn success_recorded_in_future_blocks_ticks_and_warns() {
     let record = || server.keys().into_iter().find(|key| key.contains(":success:"));
     eventually("the record", TIMEOUT, async || record().is_some()).await;
     first.abort();
-    // This is the record that a server leaves whose clock was far ahead.
+    // Simulate a success that was recorded while the server's clock was far ahead.
     server.cli(&["SET", &record().unwrap(), "9000000000000 9000000000000 100 host:1"]);
     let second = job(ms(100));
     let is_warning = |event: &lock_tests::traces::Traced| event.fields.say("the server's clock went back");
@@ -134,7 +135,7 @@ async fn success_recorded_in_future_blocks_ticks_and_warns() {
 }
 
 #[tokio::test]
-async fn outage_warnings_do_not_grow_with_schedules_and_leases() {
+async fn outage_logs_few_warnings_for_many_periodic_jobs() {
     let ((mut server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
     let mut guards = Vec::new();
     for number in 0..200 {
@@ -153,9 +154,9 @@ async fn outage_warnings_do_not_grow_with_schedules_and_leases() {
 }
 
 #[tokio::test]
-async fn shutdown_runs_attempt_that_is_already_being_counted() {
+async fn attempt_recorded_during_shutdown_still_runs() {
     let (_server, proxy, locks) = behind_proxy().await;
-    // The first two requests for this record read it, before and under the lock.
+    // Freeze at the request that writes the attempt count. The two before it only read the count.
     proxy.freeze_after_the(3, ":attempt:");
     let mut runs = 0;
     let job = locks

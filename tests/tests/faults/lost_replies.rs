@@ -1,5 +1,5 @@
-//! Requests that were applied but whose reply was lost: they are cleaned up or fail, and never
-//! count as a success.
+//! The server applies a request, but its reply is lost. No lock leaks, and no unconfirmed request
+//! counts as a success.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

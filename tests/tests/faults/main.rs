@@ -1,7 +1,7 @@
-//! Tests that inject faults, use proxies or wait in real time, each on servers of its own.
+//! Tests that inject faults, use proxies or wait in real time, each on its own servers.
 //!
-//! Time limits are the documented ones. "At once" is [`lock_tests::SOON`], which allows for a busy
-//! machine and is far below every ttl that it is compared with.
+//! The tests check the documented time limits. "At once" means within [`lock_tests::SOON`], which
+//! allows for a busy machine.
 
 #![allow(
     clippy::unwrap_used,

@@ -11,7 +11,7 @@ use lock_tests::{RedisServer, TIMEOUT, eventually, spawn};
 
 use crate::support::{Policy, redis};
 
-/// Returns the warnings of this process as strings. Tests recognize their own by the keys.
+/// Returns all warnings of this process as strings, including those of other tests.
 fn warnings() -> Vec<String> {
     let warnings = Traces::of_process().events(|event| event.is_warning());
     warnings.iter().map(|warning| warning.fields.to_string()).collect()

@@ -1,4 +1,4 @@
-//! `outage_timeout`: a call waits long for a holder, but not for a backend that fails.
+//! `outage_timeout` limits how long a call waits for an unavailable backend, regardless of `wait`.
 
 use std::time::Duration;
 

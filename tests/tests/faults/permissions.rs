@@ -32,7 +32,7 @@ async fn user(server: &RedisServer, commands: &[&str], others: &[&str]) -> LockM
 }
 
 /// Connects as a user with the minimal permissions.
-async fn least(server: &RedisServer) -> LockManager {
+async fn minimal_user(server: &RedisServer) -> LockManager {
     let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..]].concat();
     let manager = user(server, &commands, &[KEYS, CHANNELS]).await;
     server.allow_conditional_delete("locker");
@@ -66,7 +66,7 @@ async fn documented_acl_equals_minimal_permissions() {
     server.cli(&words.iter().map(String::as_str).collect::<Vec<_>>());
     server.allow_conditional_delete("locker");
     let documented = server.cli(&["ACL", "LIST"]);
-    least(&server).await;
+    minimal_user(&server).await;
     let needed = server.cli(&["ACL", "LIST"]);
     // Compares the rules regardless of their order.
     let of_locker = |list: &str| {
@@ -80,7 +80,7 @@ async fn documented_acl_equals_minimal_permissions() {
 }
 
 #[tokio::test]
-async fn user_with_exists_but_without_time_acquires_locks() {
+async fn acquire_works_when_acl_allows_exists_but_denies_time() {
     let server = RedisServer::start();
     let commands = [&COMMANDS[..], &["EXISTS"]].concat();
     let manager = user(&server, &commands, &[KEYS, CHANNELS]).await;
@@ -193,7 +193,7 @@ async fn permission_error_lists_all_required_commands() {
 }
 
 #[tokio::test]
-async fn missing_wait_queue_command_leaves_no_lock() {
+async fn denied_wait_queue_command_does_not_leak_lock() {
     let without = async |command: &str| {
         let (server, admin) = redis().await;
         let rules = ["~*", "&*", "+@all", &format!("-{command}")].map(str::to_owned);
@@ -221,7 +221,7 @@ async fn missing_wait_queue_command_leaves_no_lock() {
 #[tokio::test]
 async fn minimal_user_can_acquire_renew_and_release() {
     let server = RedisServer::start();
-    let manager = least(&server).await;
+    let manager = minimal_user(&server).await;
     let request = manager.lock("job").ttl(Duration::from_secs(10));
     let guard = request.renew_every(ms(200)).acquire().await.unwrap();
     until_renewed(guard.lease()).await;
@@ -233,7 +233,7 @@ async fn minimal_user_can_acquire_renew_and_release() {
 #[tokio::test]
 async fn minimal_user_can_use_hold_at_least() {
     let server = RedisServer::start();
-    let manager = least(&server).await;
+    let manager = minimal_user(&server).await;
     let request = manager.lock("job").ttl(LONG).hold_at_least(TIMEOUT);
     request.acquire().await.unwrap().release().await.unwrap();
     assert!(server.ttl("lock:job").is_some_and(|rest| rest <= TIMEOUT));
@@ -243,7 +243,7 @@ async fn minimal_user_can_use_hold_at_least() {
 #[tokio::test]
 async fn minimal_user_is_woken_by_release() {
     let server = RedisServer::start();
-    let manager = least(&server).await;
+    let manager = minimal_user(&server).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     // The waiter polls so rarely that only a notification can wake it in time.
     let waiting = manager.lock("job").ttl(LONG).wait(LONG).backoff(LONG, LONG);
@@ -257,7 +257,7 @@ async fn minimal_user_is_woken_by_release() {
 #[tokio::test]
 async fn minimal_user_can_inspect_and_force_release() {
     let server = RedisServer::start();
-    let manager = least(&server).await;
+    let manager = minimal_user(&server).await;
     let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     assert!(manager.inspect("job").await.unwrap().is_some());
     assert!(manager.force_release("job").await.unwrap());

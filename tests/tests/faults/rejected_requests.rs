@@ -61,7 +61,7 @@ async fn release_works_when_server_is_out_of_memory() {
 }
 
 #[tokio::test]
-async fn dropped_guard_releases_when_out_of_memory_after_script_flush() {
+async fn guard_drop_frees_lock_on_full_server_without_cached_scripts() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     out_of_memory(&server);
@@ -227,8 +227,8 @@ async fn wrong_type_key_fails_inspect_and_force_release() {
 
 /// Waits until the server has returned an error with this code.
 async fn until_refused(server: &RedisServer, code: &str) {
-    // Redis 6 takes the first word of a script's error for the code, unless it refuses the script
-    // itself.
+    // Redis 6 counts errors inside a script under `@user_script_`. It reports MASTERDOWN before the
+    // script runs.
     let counted = if server.needs_scripts() && code != "MASTERDOWN" {
         "@user_script_"
     } else {
@@ -266,7 +266,7 @@ async fn try_acquire_retries_transient_server_errors() {
             server.cli(command);
         }
         server.cli(&["CONFIG", "RESETSTAT"]);
-        // Redis 6 does not apply the setting to scripts, and so not to locks, as the guide says.
+        // Redis 6 ignores `min-replicas-to-write` in scripts, so the acquire succeeds.
         if code == "NOREPLICAS" && server.needs_scripts() {
             assert!(manager.lock("job").try_acquire().await.unwrap().is_some());
             continue;
@@ -279,8 +279,8 @@ async fn try_acquire_retries_transient_server_errors() {
     }
 }
 
-/// Prepares the failover of a managed service: the address will lead to the new primary, while the
-/// old one stays up as a read-only replica.
+/// Returns an old and a new primary, and a manager that reaches the old one through a proxy. The
+/// proxy stands for the address of a managed service.
 async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
     let (old, new) = (RedisServer::start(), RedisServer::start());
     let proxy = Proxy::to(&old);

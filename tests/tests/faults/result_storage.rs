@@ -10,8 +10,7 @@ use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, spawn, within};
 
 const NIGHTS: usize = 100;
 const REMEMBERED: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Shorter than the default wait, and than the default ttl, which limits how long a call tries to
-/// store its result.
+/// Shorter than the default wait and ttl, so that calls neither time out nor give up storing their results.
 const OUTAGE: Duration = Duration::from_secs(8);
 
 /// The number of successful runs for each night.
@@ -33,10 +32,10 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_key_succeeds_once_despite_crashes_and_outage() {
+async fn once_body_succeeds_once_despite_crashes_and_outage() {
     let server = RedisServer::start();
     for night in (0..NIGHTS).step_by(20) {
-        // A process was killed while it held the lock for this night.
+        // Simulate a process that was killed while it held this night's lock.
         let killed = ms(600).as_millis().to_string();
         server.cli(&[
             "SET",
@@ -66,7 +65,7 @@ async fn each_key_succeeds_once_despite_crashes_and_outage() {
 }
 
 #[tokio::test]
-async fn lock_is_kept_until_full_server_accepts_result() {
+async fn lock_is_held_until_out_of_memory_server_stores_result() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let job = async {
@@ -116,8 +115,8 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
         let request = locks.lock(key).renew_every(ms(100));
         request.hold_at_least(ms(1))
     };
-    // Loads the scripts for renewal and plain release. The script that stores a result is not
-    // loaded, so it takes two requests.
+    // Load the renewal and release scripts, but not the one that stores a result. Storing then takes
+    // two requests.
     let holding = locks.lock("known").hold_at_least(TIMEOUT);
     holding.run(async {}).await.unwrap();
     let guard = request("renewed").acquire().await.unwrap();

@@ -47,7 +47,7 @@ async fn result_is_stored_while_caller_thread_is_blocked() {
 }
 
 #[tokio::test]
-async fn unpolled_calls_waiting_for_replicas_block_no_other_call() {
+async fn unpolled_calls_with_min_replicas_do_not_block_others() {
     let replication = Replication::start(1);
     let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
     let locks = builder.connect().await.unwrap();

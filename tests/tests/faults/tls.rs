@@ -1,7 +1,6 @@
-//! `rediss://`: which certificates are trusted, and that no setup is needed.
+//! `rediss://`: which certificates are trusted, and that TLS needs no setup.
 //!
-//! A CA of the test is trusted through `SSL_CERT_FILE`, which is read by the process; so each
-//! client is a process of its own.
+//! `SSL_CERT_FILE` applies to a whole process, so clients that need it run in child processes.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -73,7 +72,7 @@ fn trusted_server_works_without_installed_crypto_provider() {
     assert_eq!(output.trim(), "ok");
 }
 
-/// The program links rustls with one provider, as most do.
+/// The child process links rustls with exactly one crypto provider, as most applications do.
 #[test]
 fn application_can_use_its_own_tls_provider() {
     let (server, folder) = server_with_tls();

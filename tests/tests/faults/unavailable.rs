@@ -9,7 +9,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn killed_server_is_unavailable_in_time_under_every_policy() {
+async fn every_policy_fails_in_time_when_server_is_killed() {
     let mut server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.kill();
@@ -20,7 +20,7 @@ async fn killed_server_is_unavailable_in_time_under_every_policy() {
 }
 
 #[tokio::test]
-async fn hung_server_is_unavailable_in_time_under_every_policy() {
+async fn every_policy_fails_in_time_when_server_hangs() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.pause();
@@ -30,7 +30,7 @@ async fn hung_server_is_unavailable_in_time_under_every_policy() {
 }
 
 #[tokio::test]
-async fn frozen_network_is_unavailable_in_time_under_every_policy() {
+async fn every_policy_fails_in_time_when_network_freezes() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = impatient(&proxy.url()).await;
@@ -39,7 +39,7 @@ async fn frozen_network_is_unavailable_in_time_under_every_policy() {
 }
 
 #[tokio::test]
-async fn refused_connections_are_unavailable_in_time_under_every_policy() {
+async fn every_policy_fails_in_time_when_connections_are_refused() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = impatient(&proxy.url()).await;
@@ -59,7 +59,7 @@ async fn inspect_force_release_and_release_return_while_server_hangs() {
     assert!(error.is_unavailable(), "{error:?}");
     let forced = within(CALL_TIMEOUT, "force_release", manager.force_release("job")).await;
     assert!(forced.unwrap_err().is_unavailable());
-    // The release continues in the background, so only its duration matters here.
+    // Only the time limit matters here, because the release continues in the background.
     let _ = within(CALL_TIMEOUT, "release", guard.release()).await;
 }
 
@@ -101,7 +101,7 @@ async fn inspect_and_force_release_report_killed_server() {
 }
 
 #[tokio::test]
-async fn server_hang_during_wait_returns_unavailable_when_wait_ends() {
+async fn waiter_returns_unavailable_if_server_hangs() {
     let (server, manager) = redis().await;
     let _held = manager.lock("job").acquire().await.unwrap();
     let another = LockManager::connect(server.url()).await.unwrap();

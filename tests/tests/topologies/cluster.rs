@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn locks_in_many_slots_exclude_and_are_released() {
+async fn acquire_conflict_and_release_work_across_slots() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let names: Vec<_> = (0..40).map(|number| format!("order:{number}")).collect();
@@ -104,8 +104,8 @@ async fn leases_of_one_slot_are_renewed_in_one_request() {
     .await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
     let (requests, renewed) = (calls("evalsha"), calls("pexpire"));
-    // Each slot may add an `inspect`, its retry on the dead connection, and a retry for an unknown
-    // script.
+    // Allow three extra requests per slot: an `inspect`, its retry after the killed connection, and a
+    // retry after NOSCRIPT.
     let extra_requests = tags.len() * 3;
     assert!(
         requests <= renewed / LEASES + extra_requests,
@@ -238,7 +238,7 @@ async fn connect_errors_name_their_cause() {
     assert!(error.to_string().contains("database"), "{error}");
 }
 
-/// Such nodes report `?` as their host, also in redirections.
+/// A node that prefers hostnames but has none reports `?` as its host, also in redirections.
 #[tokio::test]
 async fn nodes_without_announced_hostname_are_reached_by_address() {
     let cluster = ClusterGroup::start();

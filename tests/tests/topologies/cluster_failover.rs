@@ -78,7 +78,7 @@ async fn leases_on_other_masters_are_renewed_during_failover() {
 }
 
 #[tokio::test]
-async fn locks_work_after_only_seed_node_dies() {
+async fn locks_work_after_sole_seed_node_dies() {
     let mut cluster = ClusterGroup::with_replicas();
     let url = format!("redis+cluster://127.0.0.1:{}", cluster.node(0).port());
     let [one, two] = two_managers(&url).await;
@@ -94,7 +94,7 @@ async fn locks_work_after_only_seed_node_dies() {
 }
 
 #[tokio::test]
-async fn dead_or_hung_node_costs_no_lease_on_other_nodes() {
+async fn leases_on_healthy_nodes_survive_dead_or_hung_node() {
     let check = async |hangs: bool| {
         let cluster = ClusterGroup::behind_proxies();
         let locks = manager(&cluster.url(), "one").await;

@@ -161,7 +161,7 @@ async fn free_lock_is_acquired_after_migration() {
     }
 }
 
-/// Each round moves the keys whose names contain one of these texts. No key contains the first.
+/// Each round moves the keys whose names contain its pattern. `"nothing"` matches no key.
 const MOVED: [&str; 4] = ["nothing", LOCK, ":holders:", "lock:"];
 
 #[tokio::test]
@@ -225,7 +225,7 @@ async fn cached_result_is_stored_read_and_forgotten_during_migration() {
 }
 
 #[tokio::test]
-async fn key_moving_between_refused_set_and_pttl_is_conflict() {
+async fn try_acquire_conflicts_when_held_key_migrates_mid_request() {
     let cluster = ClusterGroup::behind_proxies();
     let [one, two] = two_managers(&cluster.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();

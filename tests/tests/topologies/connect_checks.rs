@@ -86,7 +86,7 @@ async fn connecting_to_replica_fails_or_warns() {
 }
 
 #[tokio::test]
-async fn denied_info_and_config_cause_info_event_only() {
+async fn denied_server_checks_are_logged_without_warning() {
     collector::install();
     let server = evicting_server();
     let rules = ["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"];
@@ -139,7 +139,7 @@ async fn clock_skew_causes_warning() {
 }
 
 #[tokio::test]
-async fn checks_on_slow_server_keep_connect_within_limit() {
+async fn connect_to_slow_server_finishes_within_limit() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     proxy.delay(std::time::Duration::from_millis(200));
@@ -153,7 +153,7 @@ async fn unlimited_memory_and_envoy_time_format_cause_no_warning() {
     let server = RedisServer::start_with(|config| {
         config.set("maxmemory-policy", "allkeys-lru");
     });
-    // Envoy's second number counts the microseconds since 1970.
+    // In Envoy's reply to `TIME`, the second number is the microseconds since 1970.
     let url = rewriting_proxy_url(&server, |reply| match reply.strip_prefix("*2\r\n$10\r\n") {
         Some(time) => format!("*2\r\n$10\r\n{0}\r\n$16\r\n{0}500000\r\n", &time[..10]),
         None => reply,

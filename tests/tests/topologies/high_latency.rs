@@ -25,7 +25,7 @@ const SLOW: Duration = Duration::from_millis(1_200);
 const TTL: Duration = Duration::from_secs(12);
 const RTT: Duration = Duration::from_millis(40);
 
-/// Uses enough keys to reach every node of a cluster.
+/// Asserts that calls go through the proxies. It uses enough keys to reach every cluster node.
 async fn assert_calls_pass_proxies(locks: &LockManager, proxies: &[Proxy]) {
     for key in ('a'..='h').map(|letter| format!("far:{letter}")) {
         let start = Instant::now();
@@ -37,7 +37,7 @@ async fn assert_calls_pass_proxies(locks: &LockManager, proxies: &[Proxy]) {
 }
 
 #[tokio::test]
-async fn acquire_and_release_pass_proxy_on_every_topology() {
+async fn simulated_latency_applies_on_every_topology() {
     each_topology(RTT, async |fixture| {
         assert_calls_pass_proxies(fixture.manager(), fixture.proxies()).await
     })
@@ -84,9 +84,9 @@ async fn call_acquires_two_hundred_keys_in_cluster() {
     }
 }
 
-/// Otherwise calls with overlapping keys would each take some of them, and none would get all.
+/// If a waiter kept later slots, calls with overlapping keys could block each other forever.
 #[tokio::test]
-async fn multi_key_waiter_leaves_slots_after_busy_key_free() {
+async fn multi_key_waiter_does_not_lock_slots_after_busy_one() {
     let fixture = Fixture::remote(Topology::Cluster, RTT).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
     let [first, busy, last] = ["{b}", "{c}", "{a}"]; // in the slots 3300, 7365 and 15495
@@ -176,7 +176,7 @@ async fn dead_connection_is_detected_after_slow_reply() {
 }
 
 #[tokio::test]
-async fn slow_statement_of_other_client_hides_no_dead_connection() {
+async fn dead_connection_is_detected_while_other_client_is_blocked() {
     let (database, other_database) = (TestDatabase::new(), TestDatabase::new());
     let proxy = Proxy::to_port(database.port());
     let locks = LockManager::connect(&database.url_at(proxy.port())).await.unwrap();
@@ -204,7 +204,7 @@ async fn multi_slot_try_acquire_succeeds_with_slow_replies() {
     };
     lock("first").run(async {}).await.unwrap();
     fixture.proxies().iter().for_each(|proxy| proxy.delay(SLOW));
-    // From here on the manager knows that the server is slow.
+    // This call lets the manager measure the new latency.
     fixture.manager().lock("job").wait(TIMEOUT).run(async {}).await.unwrap();
     assert!(lock("first").try_acquire().await.unwrap().is_some());
 }

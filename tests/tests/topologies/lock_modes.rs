@@ -15,7 +15,7 @@ fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
     locks.lock_all([from, to].map(|account| format!("account:{account}")))
 }
 
-/// A call gets all locks or none, in any order of its keys, and one fencing token for all.
+/// Checks that a multi-key call gets all its locks or none, with one fencing token and no deadlock.
 async fn check_multi_key([one, two]: &[LockManager; 2]) {
     let is_free = async |account| two.inspect(format!("account:{account}")).await.unwrap().is_none();
     let mut fences = [Fence::from(0); ACCOUNTS];
@@ -52,7 +52,7 @@ async fn check_multi_key([one, two]: &[LockManager; 2]) {
     within(TIMEOUT, "no call waits for ever", transfers.join_all()).await;
 }
 
-/// Readers hold a lock together, and are renewed. A writer waits for them. Permits are counted.
+/// Checks that readers share a lock beyond its ttl, that a writer waits, and that permits run out.
 async fn check_shared_and_permits([one, two]: &[LockManager; 2]) {
     let ttl = Duration::from_secs(3);
     let readers = [

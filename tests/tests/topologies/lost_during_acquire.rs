@@ -1,5 +1,5 @@
-//! A server loses a lock while an acquire that needs several requests is in progress. Two holders of
-//! a key must still never have the same fencing token, because a resource cannot tell them apart.
+//! A server loses a lock in the middle of an acquire that needs several requests. Two holders of a
+//! key must still get different fencing tokens.
 
 use std::slice::from_ref;
 
@@ -31,7 +31,7 @@ fn acquire_and_release(request: LockRequest) -> JoinHandle<Fence> {
             .await
             .unwrap();
         let fence = guard.fence();
-        // Fails if the lock was lost, which some tests intend.
+        // Ignore the error, because some tests delete the lock on purpose.
         drop(guard.release().await);
         fence
     })
@@ -50,8 +50,8 @@ fn freeze_before_the(number: usize, key: &str, proxies: &[Proxy]) {
     }
 }
 
-/// The next acquire gets the votes of only two of the three servers, and then stops before the
-/// request of this `number` for `key`, which stores its fencing token.
+/// Holds back the third server's vote. Freezes the other two servers before their `number`th request
+/// for `key`, which is the one that stores the fencing token.
 fn delay_last_vote(group: &RedlockGroup, proxies: &[Proxy], number: usize, key: &str) {
     set_counters_ahead(group);
     proxies[2].freeze();
@@ -75,7 +75,7 @@ async fn lose(key: &str, servers: &[RedisServer]) {
 }
 
 #[tokio::test]
-async fn redlock_lost_key_is_not_held_with_next_keys_fence() {
+async fn redlock_fences_stay_unique_when_key_is_lost_mid_acquire() {
     let group = RedlockGroup::start(3);
     let (one, to_one) = behind_proxies(&group, "one").await;
     let (two, to_two) = behind_proxies(&group, "two").await;
@@ -84,7 +84,7 @@ async fn redlock_lost_key_is_not_held_with_next_keys_fence() {
     let both = acquire_and_release(one.lock_all(["first", "second"]));
     until_frozen(&to_one).await;
     lose("first", &group.members).await;
-    // Both calls now choose the token after the one that was issued for the lost lock.
+    // Both calls now choose the same fencing token: the one after the lost lock's.
     freeze_before_the(2, "first", &to_two);
     let single = acquire_and_release(two.lock("first"));
     until_frozen(&to_two).await;
@@ -99,7 +99,7 @@ async fn redlock_lost_key_is_not_held_with_next_keys_fence() {
 }
 
 #[tokio::test]
-async fn redlock_late_vote_does_not_confirm_already_issued_fence() {
+async fn redlock_late_vote_does_not_cause_duplicate_fence() {
     let group = RedlockGroup::start(3);
     let (one, proxies) = behind_proxies(&group, "one").await;
     let (two, _to_two) = behind_proxies(&group, "two").await;
@@ -129,8 +129,7 @@ async fn redlock_try_acquire_survives_server_hanging_after_vote() {
     assert!(call.await.unwrap().unwrap().is_some());
 }
 
-/// The last server's vote arrives after the majority's, and must replace that of the server that
-/// hangs.
+/// The first server hangs after its vote, so the third server's late vote must complete the majority.
 #[tokio::test]
 async fn redlock_late_vote_confirms_fence_of_multi_key_call() {
     let group = RedlockGroup::start(3);
@@ -140,7 +139,7 @@ async fn redlock_late_vote_confirms_fence_of_multi_key_call() {
     until_frozen(&proxies).await;
     let counter = group.members[1].get("lock:distributed-lock:fence").unwrap();
     let token: u64 = counter.parse().unwrap();
-    // The last server replies first, so that the call never waits for it after a majority has.
+    // Thaw the third server first, so that its vote arrives before the call decides.
     proxies[2].thaw();
     eventually("the last server has voted", TIMEOUT, async || {
         group.members[2].exists(&redis_key("second"))
@@ -176,7 +175,7 @@ async fn redlock_retry_does_not_conflict_with_own_failed_attempt() {
 }
 
 #[tokio::test]
-async fn cluster_lost_key_is_not_held_with_other_slots_fence() {
+async fn cluster_fences_increase_when_key_is_lost_mid_acquire() {
     let mut cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let mut nodes = [0, 1];
@@ -184,7 +183,7 @@ async fn cluster_lost_key_is_not_held_with_other_slots_fence() {
     nodes.sort_by_key(|node| cluster.slot_of(&key_on(*node)));
     let keys = nodes.map(|node| key_on(node).replacen(&redis_key(""), "", 1));
     acquire_and_release(one.lock_all(keys.clone())).await.unwrap();
-    // The first slot's second token equals the second slot's first token.
+    // Set the counters so that both slots would issue the same fencing token.
     for (node, sequence) in nodes.into_iter().zip([1, 2]) {
         let node = cluster.node(node);
         let stream = node.cli(&["KEYS", "lock:distributed-lock:fences*"]);

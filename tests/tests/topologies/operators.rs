@@ -14,7 +14,7 @@ async fn holders(locks: &LockManager, prefix: &str) -> Vec<Holder> {
     found
 }
 
-/// Two processes wait for a lock that a third holds. An operator finds all three by a prefix.
+/// Asserts that `holders` lists a lock's holder and the two processes that wait for it.
 async fn assert_lists_holder_and_waiters(url: &str) {
     let [one, two] = two_managers(url).await;
     let (three, operator) = (manager(url, "three").await, manager(url, "operator").await);

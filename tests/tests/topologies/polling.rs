@@ -16,7 +16,7 @@ async fn assert_poll_finds_free_lock(url: String, servers: &[RedisServer], liste
     let _holder = one.lock("job").ttl(LONG).acquire().await.unwrap();
     let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
     until_subscribed(servers, "job", listeners).await;
-    // Wait until the waiter polls by its timer, and no longer because it has just subscribed.
+    // Skip the polls that follow a new subscription, so that only the backoff timer remains.
     let (before, rechecks) = (command_count(servers, "evalsha"), 8 * listeners);
     eventually("the waiter polls", TIMEOUT, async || {
         command_count(servers, "evalsha") >= before + rechecks

@@ -10,8 +10,8 @@ use redis::{Parser, Value};
 
 use crate::support::{assert_acquires, connect_error, manager};
 
-/// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It
-/// closes the connection at the `unknown` commands, as twemproxy does.
+/// Starts a proxy that routes each command by its first key, as Envoy does, and returns its URL. Like
+/// twemproxy, it disconnects on the `unknown` commands.
 fn routing(servers: &[RedisServer], unknown: &'static [&'static str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
@@ -25,7 +25,7 @@ fn routing(servers: &[RedisServer], unknown: &'static [&'static str]) -> String 
     url
 }
 
-/// Returns when a connection has ended.
+/// Forwards commands until a connection closes.
 fn route(mut client: &TcpStream, ports: &[u16], unknown: &[&str]) -> Option<()> {
     let connect = |port: &u16| redis::Client::open(("127.0.0.1", *port)).ok()?.get_connection().ok();
     let mut servers: Vec<_> = ports.iter().map(connect).collect::<Option<_>>()?;

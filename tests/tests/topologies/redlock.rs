@@ -77,14 +77,13 @@ async fn hung_server_timeout_scales_with_short_ttl() {
     group.members[1].cli(&["CONFIG", "SET", "maxmemory", "1"]);
     let request = manager.lock("job").ttl(Duration::from_millis(500)).wait(CALL_LIMIT);
     assert!(request.acquire().await.unwrap_err().is_unavailable());
-    // Each round sends an acquire and a release. With a timeout of a second, only five rounds would
-    // fit.
+    // Each attempt sends an acquire and a release. A fixed timeout of 1 s would allow only five attempts.
     let requests = group.proxy(0).requests_with("lock:job");
     assert!(requests > 12, "{requests} requests");
 }
 
 #[tokio::test]
-async fn hung_majority_is_unavailable_and_keeps_no_key() {
+async fn acquire_with_hung_majority_fails_and_leaves_no_key() {
     let group = RedlockGroup::start(3);
     let manager = warm_manager(&group).await;
     group.members[0].pause();
@@ -100,7 +99,7 @@ async fn hung_majority_is_unavailable_and_keeps_no_key() {
 }
 
 #[tokio::test]
-async fn dead_majority_is_unavailable_and_not_conflict() {
+async fn dead_majority_returns_unavailable_instead_of_conflict() {
     let mut group = RedlockGroup::start(5);
     let [one, two] = two_managers(&group.url()).await;
     let _guard = one.lock("job").acquire().await.unwrap();
@@ -146,7 +145,7 @@ async fn foreign_key_on_minority_does_not_block_acquire() {
 }
 
 #[tokio::test]
-async fn wrong_type_on_majority_is_wrong_type_error() {
+async fn non_string_key_on_majority_returns_wrong_type() {
     let group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     for member in 0..2 {
@@ -172,7 +171,7 @@ async fn sweep(locks: &LockManager, round: u32) -> Result<Option<()>, LockError>
 }
 
 #[tokio::test]
-async fn split_vote_with_dead_server_runs_one_caller_and_warns() {
+async fn one_caller_wins_split_vote_while_server_is_dead() {
     let (mut group, traces) = (RedlockGroup::start(3), Traces::of_process());
     let replica = async |near: usize| {
         let rtt = |member| Duration::from_millis(if member == near { 0 } else { 12 });
@@ -214,8 +213,8 @@ async fn split_vote_does_not_wait_for_known_hung_server() {
         error.to_string().contains("no caller has the lock on a majority"),
         "{error}"
     );
-    // Each round sends a vote and a release. If each round waited a second for the hung server,
-    // there would be only eight requests.
+    // Each attempt sends an acquire and a release. Waiting 1 s for the hung server in each attempt
+    // would allow only eight requests.
     assert!(group.proxy(0).requests_with("lock:job") - before > 8);
 }
 

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn unreachable_server_delays_no_call_and_keeps_no_key() {
+async fn calls_skip_unreachable_server_and_leave_no_key() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = warm_manager(&group).await;
     group.proxy(1).refuse(true);
@@ -82,7 +82,7 @@ async fn lost_acquire_reply_leaves_no_key() {
 }
 
 #[test]
-fn runtime_ending_while_servers_lag_leaves_no_key() {
+fn dropped_runtime_leaves_no_key_on_slow_servers() {
     let group = RedlockGroup::behind_proxies(5);
     for ends_before_the_release in [true, false] {
         let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -50,8 +50,8 @@ async fn connect_succeeds_while_minority_hangs() {
     connect_and_acquire(&group).await;
 }
 
-/// Connects and acquires once. The ttl is short, because new servers may have to wait for one ttl
-/// before they vote if another server does not reply.
+/// Connects and acquires once. The ttl is short, because while one server is down, new servers may
+/// wait one ttl before they vote.
 async fn connect_and_acquire(group: &RedlockGroup) -> LockManager {
     let builder = LockManager::builder().url(group.url()).default_ttl(SOON);
     let manager = within(CALL_LIMIT, "connect", builder.connect()).await.unwrap();

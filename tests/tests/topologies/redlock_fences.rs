@@ -20,7 +20,7 @@ fn raise(group: &RedlockGroup, member: usize, fence: u64) {
 }
 
 #[tokio::test]
-async fn fence_increases_without_server_that_had_highest_counter() {
+async fn fence_increases_after_server_with_highest_counter_dies() {
     let mut group = RedlockGroup::start(3);
     let manager = manager(&group.url(), "one").await;
     let ahead = next_fence(&manager).await + AHEAD;
@@ -43,8 +43,8 @@ async fn fences_increase_while_majority_rotates() {
     for round in 0..6 {
         let (absent, ahead) = (round % 3, (round + 1) % 3);
         group.members[absent].pause();
-        // The raised server is absent in the next round, so the others must have stored its count
-        // by then.
+        // Raise the counter of the server that is paused next round. The others must have stored its
+        // value by then.
         if round % 2 == 0 {
             raise(&group, ahead, last + AHEAD);
         }
@@ -77,8 +77,8 @@ async fn majority_stores_fence_before_acquire_returns() {
     }
 }
 
-/// A manager without rivals proposes a token above all counters, so it needs no second request to
-/// store it.
+/// Without contention, the manager proposes a fencing token above all counters, so storing it needs
+/// no second request.
 #[tokio::test]
 async fn acquire_and_release_each_run_one_script_per_server() {
     let group = RedlockGroup::start(5);
@@ -93,7 +93,7 @@ async fn acquire_and_release_each_run_one_script_per_server() {
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
-        // The manager skips a server that replies too late, so this attempt may fall short.
+        // The manager skips a slow server, which then runs fewer scripts. In that case, try again.
         let all = tokio::time::timeout(Duration::from_secs(1), until_released(&group, 20)).await;
         let scripts = |member| command_count(from_ref(member), "evalsha") + command_count(from_ref(member), "eval");
         all.is_ok() && group.members.iter().all(|member| scripts(member) == 40)

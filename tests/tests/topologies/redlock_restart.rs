@@ -11,7 +11,7 @@ use crate::support::{
 
 /// The longest ttl in the tests that measure when a restarted server votes again.
 const TTL: Duration = Duration::from_secs(2);
-/// The longest ttl in the tests that only wait for that.
+/// The longest ttl in the other tests, which only wait until a restarted server votes again.
 const SHORT: Duration = Duration::from_secs(1);
 
 async fn with_ttl(group: &RedlockGroup, ttl: Duration) -> LockManager {
@@ -92,7 +92,7 @@ async fn until_all_vote(manager: &LockManager, group: &RedlockGroup) {
 }
 
 #[tokio::test]
-async fn restarted_and_new_server_form_no_majority() {
+async fn majority_of_empty_servers_does_not_grant_held_lock() {
     let mut group = RedlockGroup::start(3);
     group.members[2].kill();
     // A new server waits for the default ttl if too few others reply.

@@ -69,7 +69,7 @@ async fn master_without_replicas_grants_no_lease() {
 }
 
 #[tokio::test]
-async fn hung_replica_matters_only_if_too_few_confirm() {
+async fn hung_replica_fails_acquire_only_below_min_replicas() {
     let replication = Replication::start(2);
     let one = with_min_replicas(1, &replication.master.url()).await;
     let two = with_min_replicas(2, &replication.master.url()).await;
@@ -82,7 +82,7 @@ async fn hung_replica_matters_only_if_too_few_confirm() {
 }
 
 #[tokio::test]
-async fn held_lock_is_conflict_although_replica_hangs() {
+async fn conflict_is_reported_although_replica_hangs() {
     let (replication, manager) = with_one_replica().await;
     let other = with_min_replicas(1, &replication.master.url()).await;
     let _guard = manager.lock("job").acquire().await.unwrap();
@@ -139,7 +139,7 @@ async fn sequential_acquires_reuse_connection_for_wait() {
     for number in 0..20 {
         assert_acquires(&manager, &format!("job:{number}")).await;
     }
-    // Reading the count may open a connection too.
+    // The `INFO` command that reads the count may open a connection too.
     let made = connections() - before;
     assert!(made <= 2, "{made} connections");
 }

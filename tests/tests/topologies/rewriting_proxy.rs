@@ -54,9 +54,9 @@ pub(crate) fn with_version(version: &'static str) -> impl Fn(String) -> String +
             return reply;
         };
         let length = reply[start..].find('\r').unwrap();
-        let mut rewriting_proxy_url = format!("{version:0<length$}");
-        rewriting_proxy_url.truncate(length);
-        format!("{}{rewriting_proxy_url}{}", &reply[..start], &reply[start + length..])
+        let mut padded = format!("{version:0<length$}");
+        padded.truncate(length);
+        format!("{}{padded}{}", &reply[..start], &reply[start + length..])
     }
 }
 

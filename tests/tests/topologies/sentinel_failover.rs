@@ -144,7 +144,7 @@ async fn restarted_stale_master_gets_no_writes() {
 }
 
 #[tokio::test]
-async fn lease_survives_hung_master_which_gets_no_later_writes() {
+async fn lease_and_writes_move_to_new_master_after_hang() {
     let group = SentinelGroup::start();
     let [one, two] = two_managers(&group.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;
@@ -154,7 +154,7 @@ async fn lease_survives_hung_master_which_gets_no_later_writes() {
     until_renewed(guard.lease()).await;
     drop(acquire_when_available(&two, "another").await);
     group.servers[0].resume();
-    // Both managers have moved on. The old master would accept any write that they still sent it.
+    // The old master would still accept writes, so both managers must avoid it.
     for manager in [&one, &two] {
         let guard = acquire_when_available(manager, "after").await;
         assert!(!group.servers[0].exists("lock:after"));
@@ -171,8 +171,7 @@ async fn idle_manager_moves_to_new_master() {
     assert_acquires(&manager, "before").await;
     group.servers[0].pause();
     assert_eq!(group.until_another_master_than(0), 1);
-    // The manager has not used its connection to the old master meanwhile, so the connection still
-    // works.
+    // The manager was idle during the pause, so its connection to the old master is still open.
     group.servers[0].resume();
     eventually("locks are on the new master", TIMEOUT, async || {
         let guard = acquire_when_available(&manager, "job").await;

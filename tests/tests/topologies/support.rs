@@ -129,7 +129,7 @@ pub(crate) fn start_waiter(manager: &LockManager, key: &str) -> tokio::task::Joi
     spawn(request.acquire())
 }
 
-/// Asserts that a release by `holder` wakes a waiter of `other`, once it listens on `count` servers.
+/// Asserts that a release by `holder` wakes a waiter of `other` that has subscribed on `count` servers.
 pub(crate) async fn assert_release_wakes(
     [holder, other]: &[LockManager; 2],
     key: &str,
@@ -165,8 +165,8 @@ pub(crate) async fn warm_manager(group: &RedlockGroup) -> LockManager {
     manager
 }
 
-/// Waits until exactly these servers have the lock `job`. An acquire returns with the majority, so
-/// the other servers may get the key later.
+/// Waits until exactly these servers have the lock `job`. An acquire returns as soon as a majority
+/// has voted, so the others may get the key later.
 pub(crate) async fn until_lock_is_on(group: &RedlockGroup, servers: &[usize]) {
     let is_there = async || group.with_key("lock:job") == servers;
     eventually(&format!("the lock is on the servers {servers:?}"), TIMEOUT, is_there).await;
