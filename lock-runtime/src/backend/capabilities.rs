@@ -23,17 +23,17 @@ pub(crate) struct Capabilities {
     #[cfg(feature = "queue")]
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
     pub(crate) schedules: Option<Arc<dyn ScheduleStore>>,
-    /// A lock can have several holders.
+    /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// Locks and jobs can be used in the application's database transactions.
+    /// True if locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
     /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call. `None` means no limit.
     pub(crate) max_keys: Option<usize>,
-    /// The server keeps waiters in order. Without that, they poll and listen for releases.
+    /// True if the server keeps waiters in order. Otherwise they poll and listen for releases.
     pub(crate) has_wait_queues: bool,
-    /// Every request is answered in its first poll.
+    /// True if the backend does no I/O, so its futures are ready on the first poll.
     pub(crate) is_in_process: bool,
     /// Overrides [`RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
     pub(crate) long_renewal_window: Option<Duration>,
@@ -45,7 +45,6 @@ pub(crate) struct Capabilities {
 }
 
 impl Capabilities {
-    /// Returns how long before its scheduled time a renewal may be sent, to join a batch.
     pub(crate) fn renewal_window(&self) -> Duration {
         self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
     }

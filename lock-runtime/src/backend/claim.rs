@@ -23,8 +23,8 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Creates an exclusive claim. Its token comes from the operating system's random number
-    /// generator, so that a fork of this process or a clone of its machine gets another one.
+    /// Creates an exclusive claim. The token comes from the operating system's random number
+    /// generator, so a forked process or a cloned machine cannot repeat it.
     pub(crate) fn new(keys: Keys, owner: &Arc<str>, function: &'static str) -> Self {
         let mut value = OwnerToken {
             token: Uuid::new_v4(),
@@ -51,7 +51,7 @@ impl Claim {
         self.key().name()
     }
 
-    /// Splits this into one claim per key, with the same token.
+    /// Splits this claim into one claim per key. All parts have the same owner token.
     pub(crate) fn parts(&self) -> Cow<'_, [Self]> {
         if !self.keys.are_several() {
             return Cow::Borrowed(std::slice::from_ref(self));

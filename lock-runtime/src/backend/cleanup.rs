@@ -60,7 +60,8 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
         if !reply.as_ref().is_err_and(|error| error.applied == Applied::Unknown) {
             self.in_flight = InFlight::Nothing;
         }
-        // A claim with a position is notified of the release.
+        // A lock that this process is still releasing is not a conflict, so return a retryable
+        // error. A claim in the wait queue needs no retry, because the release notifies it.
         let is_released = |holder: &StoredLock| self.server.releases().is_released(holder.value.as_bytes());
         match &reply {
             Ok(Acquired::Refused(refusal))
@@ -83,9 +84,8 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => release_behind,
             },
         };
-        // `ttl` is how long the release is retried: as long as the claim could hold the lock. A
-        // waiting claim can still be granted the lock for `position_ttl`, and that grant then lasts
-        // for up to `request.ttl`.
+        // Retry the release for as long as the claim could hold the lock. A waiting claim can still
+        // be granted the lock during `position_ttl`, and then holds it for `request.ttl`.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {
@@ -118,7 +118,7 @@ pub(super) async fn release<S: Server>(
                 timeout,
             )
             .await;
-        // From now on, an acquire can overtake this release.
+        // The release will be retried later, so the next acquire may reach the server first.
         if reply.is_err() && after == AfterRelease::Nothing {
             releases.record_released(claim.value.token);
         }

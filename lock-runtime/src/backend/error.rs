@@ -186,9 +186,10 @@ mod tests {
     use crate::background::runtime::BackgroundRuntime;
 
     #[tokio::test(start_paused = true)]
-    async fn truncated_last_attempt_does_not_hide_cause() {
+    async fn late_retry_timeout_reports_previous_error() {
         let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
-        // After 3 s a retry has only one second left. After 2 s it has two, and really hangs.
+        // If an attempt is refused after 3 s, its retry has only 1 s left, so the timeout is not
+        // reported. If it is refused after 2 s, the retry has enough time.
         for (refused_after, reason) in [(3, "read-only"), (2, "no reply")] {
             let deadline = Deadline::after(&runtime, Duration::from_secs(4));
             let attempt = || async {

@@ -62,7 +62,8 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 /// How long a request waits for its reply by default. It fails sooner if the backend detects that
 /// the connection is dead.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
-/// How long a call waits for a reply after its time is over. It must return within 1 s of that.
+/// How long a call still waits for a reply after its deadline. The call must return within 1 s of
+/// the deadline.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -91,11 +92,11 @@ pub(crate) enum Acquired {
     Cached(Option<Arc<str>>),
 }
 
-/// The claim has none of its locks. If it asked for a position, and the backend has wait queues, it
-/// may have one now. Otherwise the caller must use a new claim for its next request.
+/// The reply to an acquire that got none of its locks. The claim may now be in the server's wait
+/// queue, if it asked to join. If it did not, the next request must use a new claim.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// Who is in the way, for each key that has refused the claim.
+    /// The holder or waiter that blocks the claim, for each key that was refused.
     pub(crate) holders: Vec<StoredLock>,
     /// The claim's arrival time on the server's clock, if other servers may need it.
     pub(crate) arrival: Option<u64>,
@@ -110,7 +111,6 @@ impl Acquired {
         }
     }
 
-    /// The refusal of a claim with one key.
     pub(crate) fn refused(holder: StoredLock) -> Self {
         Self::Refused(Refusal {
             holders: vec![holder],
@@ -183,12 +183,14 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// The [`Refusal::arrival`] of an earlier reply, so that all servers put claims in one order.
+    /// The [`Refusal::arrival`] of an earlier reply. Sending it to every server makes them all sort
+    /// the claim in the same way.
     pub(crate) arrival: Option<u64>,
-    /// False if a refused claim gives up its positions on the keys that do not refuse it.
+    /// Whether a refused multi-key claim stays in the wait queues of its keys that are free.
     pub(crate) keeps_free_keys: bool,
-    /// The claim takes no lock, but gets a position on each key. The reply is a refusal, which may
-    /// name no holder. Only for backends that need several [steps](Backend::steps).
+    /// If true, the request takes no lock and only updates the claim's positions in the wait
+    /// queues. The reply is always a refusal. Only backends with several [steps](Backend::steps)
+    /// use this.
     pub(crate) only_looks: bool,
 }
 
@@ -214,8 +216,8 @@ pub(crate) enum AfterRelease {
 pub(crate) struct Release {
     pub(crate) after: AfterRelease,
     pub(crate) successor: Option<Successor>,
-    /// Notified when the release has been written to the socket. A backend does that only if the
-    /// release needs no second request, and if no later acquire of this manager can overtake it.
+    /// Notified when the release has been written to the socket. A backend notifies it only if the
+    /// release is a single request that no later acquire of this manager can overtake.
     pub(crate) written: Option<Arc<Notify>>,
 }
 
@@ -229,8 +231,8 @@ impl Release {
     }
 }
 
-/// An exclusive waiter of the releasing process. The release gives it a position, so that no
-/// younger call gets the lock before the waiter's own request arrives.
+/// The next exclusive waiter in the releasing process. The release adds it to the server's wait
+/// queue, so that no newer call gets the lock before this waiter's own request arrives.
 #[derive(Clone)]
 pub(crate) struct Successor {
     pub(crate) value: OwnerToken,
@@ -239,7 +241,8 @@ pub(crate) struct Successor {
 }
 
 impl Successor {
-    /// How long that position lasts. The waiter's request follows at once, unless it is not polled.
+    /// How long the successor's position lasts. It is short, because the waiter normally sends its
+    /// own request at once.
     pub(crate) const POSITION_TTL: Duration = Duration::from_millis(250);
 }
 
@@ -287,9 +290,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Grants the locks to `claim` if, on each of its keys, it fits together with the holders and
-    /// with all older waiters, and if those waiters still fit once it is counted. If `claim`
-    /// already holds the lock, the ttl is reset.
+    /// Acquires all locks of `claim`, or none. A lock is granted if the claim, the holders and all
+    /// older waiters could hold it at the same time. If `claim` already holds the lock, the ttl is
+    /// reset.
     ///
     /// After an error or a dropped future, retry with a new claim. The failed request may still
     /// have taken the lock, so the backend releases the old claim in the background.
@@ -308,9 +311,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         steps
     }
 
-    /// Makes `fence` the fencing token of `step`, which was granted for `ttl` with a smaller one. A
-    /// multi-lock call uses the largest token of its locks, so the other locks' counters must catch
-    /// up. Not needed if all tokens come from one sequence.
+    /// Raises the fencing token of `step`, one part of a multi-key claim, to `fence`. A multi-key
+    /// call uses the largest token of its locks, so the other locks' counters must catch up.
+    /// Backends with a single token sequence keep the default.
     ///
     /// Fails if another holder may have the same token, because the lock was lost in the meantime.
     fn raise_fence<'a>(

@@ -299,14 +299,14 @@ mod tests {
     use crate::background::runtime::Deadline;
 
     const TTL: Duration = Duration::from_secs(60);
-    /// Longer than any background task runs.
+    /// A time after which all background tasks have ended.
     const LONG: Duration = Duration::from_secs(100);
 
     const fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
     }
 
-    /// The delay of a reply, and the reply. Without one the request times out.
+    /// A scripted reply: its delay in milliseconds, and its result.
     type Reply = (u64, Result<Released, Applied>);
     /// The time of each request in milliseconds, rounded down to tens, and its `AfterRelease`.
     type Sent = Arc<Mutex<Vec<(u64, AfterRelease)>>>;
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn possibly_late_acquire_is_released_for_ten_seconds() {
+    async fn release_is_resent_while_acquire_may_still_arrive() {
         let behind = |reply: BackendResult<Released>| LateRequest::Before(Box::pin(std::future::ready(reply)));
         for (late, last) in [
             (LateRequest::None, Some(0)),
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn last_call_sends_each_release_once_more() {
+    async fn shutdown_sends_each_pending_release_once_more() {
         let (_runtime, retries) = retries();
         let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
         retries.give_up(TTL, LateRequest::Possible, send);
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn retries_in_flight_are_bounded_and_first_releases_are_not() {
+    async fn concurrency_limit_applies_only_to_retried_releases() {
         let (_runtime, retries) = retries();
         let give_up = |_| {
             let (sent, send) = server([(0, Err(Applied::No))]);

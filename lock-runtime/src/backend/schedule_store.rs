@@ -15,8 +15,8 @@ pub(crate) trait ScheduleStore: Send + Sync {
         timeout: Duration,
     ) -> BackendFuture<'a, (u64, Option<Record>)>;
 
-    /// Replaces the record, unless it has the same or a larger number. So a late or repeated write
-    /// does no harm, even after the job's lock was lost.
+    /// Replaces the record, unless the stored record has the same or a larger number. A late or
+    /// repeated write is therefore harmless.
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()>;
 
     /// Deletes the record. Returns true if there was one.

@@ -252,7 +252,7 @@ mod tests {
             "redis://u:s3cret@localhost/x",
             "what://u:s3cret@localhost",
             "password=s3cret host=tcp://localhost",
-            // A URL parser takes `1` for the port.
+            // A URL parser reads `1` as the port, and the rest of the password as the query.
             "redis://u:1?s3cret@localhost",
             "redis+cluster://u:1?s3cret@a:1,b:2",
             "redis+sentinel://u:1/main?s3cret=x@a:1,b:2",

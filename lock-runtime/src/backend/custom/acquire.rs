@@ -19,9 +19,8 @@ use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
 
 const MAX_RECENT_KEYS: usize = 256;
-/// How long an acquire may keep its permit from `acquire_permits` while it waits for the store
-/// (longer on a slow store). It then continues without the permit. Otherwise hanging acquires could
-/// use up all permits, and block the acquires of all other keys.
+/// How long an acquire keeps its permit while it waits for the store. Without this limit, hanging
+/// acquires could use up all permits and block the acquires of other keys.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Task = JoinHandle<BackendResult<Acquired>>;
@@ -66,8 +65,8 @@ struct Acquire {
     timeout: Duration,
     /// After this long without a reply, a request probably hangs.
     stall_timeout: Duration,
-    /// Set by the task just before it calls the store, or by the caller when it gives up. If the
-    /// caller is first, the task sends nothing.
+    /// Decides whether the acquire is sent. The task sets it just before it calls the store, and
+    /// the caller sets it when it gives up. If the caller is first, nothing is sent.
     is_decided: AtomicBool,
 }
 
@@ -85,7 +84,7 @@ impl Acquire {
         }
         let request = client.store.try_acquire(&key.name, &self.token, self.request.ttl);
         let permit_timeout = background.latency.at_least(PERMIT_TIMEOUT);
-        // This task may outlive the manager, and must not keep its thread alive.
+        // This task may outlive the manager, so it must not keep the background runtime alive.
         drop(background);
         let Some(fence) = holding_for(permit_timeout, permit, client.call(self.timeout, request)).await? else {
             key.turn.lock().record_refusal();

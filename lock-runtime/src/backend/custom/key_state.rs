@@ -37,7 +37,8 @@ impl KeyStates {
 pub(super) struct KeyState {
     pub(super) name: Arc<str>,
     all: KeyStates,
-    /// Held by the acquire that waits for `releases`, so that only one resends those that failed.
+    /// Held while an acquire waits for `releases`, so that only one acquire resends a failed
+    /// release.
     pub(super) finishing: tokio::sync::Mutex<()>,
     /// The owner tokens that this manager has given up, but that may still hold the lock.
     releases: Mutex<Vec<PendingRelease>>,

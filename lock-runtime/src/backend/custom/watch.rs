@@ -49,7 +49,7 @@ impl CustomBackend {
     }
 }
 
-/// Keeps the watch of a key open.
+/// A waiter's subscription. The key stays watched while one exists.
 struct KeySubscription {
     key: Arc<KeyState>,
     releases: NotifierSubscription,

@@ -39,10 +39,10 @@ pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobStore::start`] but before running the body.
 pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
-/// A job becomes a dead letter after this many stalls. A stall is an expired job lease that uses no
-/// attempt: the job's first, because another job may have killed the worker, and each one before
-/// [`JobStore::start`]. Without this limit, a job whose arguments crash the process during
-/// deserialization would kill workers forever.
+/// A job becomes a dead letter after this many stalls. A stall is an expired job lease that does
+/// not count as an attempt. That applies to a job's first expiry, and to every expiry before
+/// [`JobStore::start`]. Without this limit, a job whose arguments crash the deserializer would kill
+/// workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
 /// How long the store remembers an ended job. Waiting callers read the outcome from this record.
 /// The record also stops a late retry of `enqueue` from adding the job again.
@@ -143,7 +143,7 @@ pub(crate) struct LeasedJob {
     /// because its lock may be free.
     pub(crate) early: Duration,
     pub(crate) age: Duration,
-    /// A lease of this job has expired, so the job may have killed a worker.
+    /// True if an earlier lease of this job has expired, so the job may have killed a worker.
     pub(crate) is_suspect: bool,
 }
 
@@ -339,8 +339,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// leased first.
     ///
     /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
-    /// the job's body had [started](Self::start), and the job was a
-    /// [suspect](LeasedJob::is_suspect) already.
+    /// the job's body had [started](Self::start), and it is
+    /// [not the job's first expiry](LeasedJob::is_suspect).
     ///
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.

@@ -24,7 +24,6 @@ use crate::sync::Mutex;
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
-    /// The records of each periodic job.
     pub(super) schedules: Mutex<HashMap<(String, RecordKind), Record>>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
@@ -76,8 +75,8 @@ struct WaitEntry {
     valid_until: BootInstant,
 }
 
-/// A time, and a number that breaks ties in the same way on all keys. With a paused clock, ties are
-/// common.
+/// When a claim arrived, and a sequence number that breaks ties. Ties are common with a paused
+/// clock.
 type Arrival = (BootInstant, u64);
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -106,7 +105,6 @@ impl LockTable {
         Arc::clone(jobs.entry(namespace.to_owned()).or_default())
     }
 
-    /// Returns true if there are jobs, including dead letters.
     #[cfg(feature = "queue")]
     pub(super) fn has_jobs(&self) -> bool {
         let jobs = self.jobs.lock();
@@ -313,7 +311,7 @@ impl LockTableState {
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Makes the claim a holder of all its locks. If it is one already, resets its ttl.
+    /// Makes the claim a holder of all its locks, or resets its ttl if it already holds them.
     fn grant(&mut self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
         self.sweep(now);
         let mut most_holders = 0;
@@ -406,7 +404,7 @@ impl Lock {
         self.waiting.retain(|waiting| waiting.valid_until > now);
     }
 
-    /// Adds an entry behind all that are at least as old, or refreshes it.
+    /// Inserts an entry in arrival order, or refreshes it if it is already in the queue.
     fn join(&mut self, entry: WaitEntry) {
         match self.waiting_index(&entry.value) {
             Some(own) => (self.waiting[own].calls, self.waiting[own].valid_until) = (entry.calls, entry.valid_until),
@@ -417,8 +415,8 @@ impl Lock {
         }
     }
 
-    /// The rule of [`Backend::acquire`](crate::backend::Backend::acquire), for a claim that has
-    /// waited `since`.
+    /// Returns true if the claim `value`, which arrived at `since`, may hold the lock now. See
+    /// [`Backend::acquire`](crate::backend::Backend::acquire) for the rule.
     fn admits(&self, value: &OwnerToken, since: Arrival) -> bool {
         let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
         let is_older = |entry: &&WaitEntry| entry.value.token != value.token && entry.since <= since;
@@ -431,8 +429,8 @@ impl Lock {
             && holders + older().count() < value.mode.capacity()
     }
 
-    /// Returns who is in the way of the claim `value`, or `None` if it can have this lock.
-    /// `remaining` is the time until that may change by itself.
+    /// Returns the holder or waiter that blocks the claim `value`, or `None` if the claim can have
+    /// this lock. The result's `remaining` is the time until the blocker expires.
     fn refusal(&mut self, value: &OwnerToken, since: Arrival, now: BootInstant) -> Option<StoredLock> {
         self.remove_expired(now);
         if self.holder_index(value).is_some() || self.admits(value, since) {
@@ -571,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn fences_increase_for_same_claim_and_after_blocks() {
+    fn reacquire_gets_fence_above_all_reserved_ones() {
         let table = LockTable::default();
         let first = acquire(&table, 1, at(0)).unwrap();
         assert!(acquire(&table, 1, at(0)).unwrap() > first);
@@ -583,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_extends_own_lease_and_creates_none() {
+    fn renewal_extends_only_lease_that_claim_still_holds() {
         let table = LockTable::default();
         assert_eq!(table.renew(&claim(1), TTL, at(0)), Renewed::Missing);
         acquire(&table, 1, at(0)).unwrap();

@@ -13,8 +13,9 @@ use crate::backend::BoxFuture;
 use crate::sync::Mutex;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an answer is reused. This protects the callback's service in an outage. Unless a server
-/// has refused the answer, the time that it took is added.
+/// The minimum time for which the callback's result is reused, which protects the callback's
+/// service during an outage. The result of a slow callback is reused longer, unless a server has
+/// refused it.
 pub(crate) const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A user and a password.
@@ -24,7 +25,7 @@ type Callback = dyn Fn() -> BoxFuture<'static, Result<Login, Box<dyn Error + Sen
 /// A call of the callback, which may still be running.
 struct Call {
     started: Instant,
-    /// The answer, and when it arrived.
+    /// The callback's result, and when it arrived.
     answer: Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>,
     is_refused: bool,
 }
@@ -77,8 +78,8 @@ impl Credentials {
         }
     }
 
-    /// Returns a recent answer, or waits for the running call, or starts one. Needs a tokio
-    /// runtime. Cancel safe: the call runs to its end.
+    /// Returns recent credentials, or else waits for the callback. Concurrent callers share one
+    /// call of the callback. Needs a tokio runtime. Cancel safe.
     pub(crate) async fn fetch(&self) -> Result<Login, CredentialsError> {
         let answer = {
             let mut last = self.last.lock();
@@ -88,7 +89,7 @@ impl Credentials {
         answer.await.0
     }
 
-    /// Records that a server has refused the last answer.
+    /// Records that a server has refused the last credentials.
     pub(crate) fn refused(&self) {
         if let Some(call) = &mut *self.last.lock() {
             call.is_refused |= call.answer.peek().is_some();
@@ -126,7 +127,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a callback that takes `seconds`, and whose password counts its calls.
+    /// Returns credentials whose callback takes `seconds`. The password is the number of calls so
+    /// far.
     fn counting(seconds: u64) -> Credentials {
         let calls = AtomicUsize::new(0);
         Credentials::new(move || {
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn callback_outlives_its_connection_but_times_out_after_30_s() {
+    async fn callback_survives_cancelled_fetch_until_its_timeout() {
         let credentials = counting(29);
         assert!(timeout(Duration::from_secs(3), credentials.fetch()).await.is_err());
         sleep(Duration::from_secs(40)).await;

@@ -1,7 +1,8 @@
-//! Tells when a request has been written to its socket, which neither client library reports.
+//! Detects when a request has been written to its socket. Neither `redis` nor `tokio-postgres`
+//! reports this.
 //!
 //! A connection's driver writes all queued requests whenever it is polled, unless the socket is
-//! full. So a request is written after the first poll in which the socket took everything.
+//! full. So a request has been written after the first poll in which no write was blocked.
 
 use std::future::poll_fn;
 use std::io;
@@ -17,11 +18,10 @@ use tokio::task::unconstrained;
 use super::stream::Stream;
 use crate::sync::Mutex;
 
-/// The writes of one connection.
 #[derive(Default)]
 pub(crate) struct Writes {
     waiting: Mutex<Vec<Arc<Notify>>>,
-    /// The socket was full during the driver's current poll.
+    /// True if a write was blocked during the driver's current poll.
     is_blocked: AtomicBool,
 }
 
@@ -40,7 +40,8 @@ impl Writes {
 
     /// Runs the driver of the stream that was passed to [`watch`](Self::watch).
     pub(crate) async fn drive(&self, driver: impl Future<Output = ()>) {
-        // With tokio's cooperative budget, the driver could stop before it has seen all requests.
+        // Turn off tokio's cooperative budget, which could make the driver yield before it has
+        // written all requests.
         let mut driver = pin!(unconstrained(driver));
         poll_fn(|context| {
             let written = std::mem::take(&mut *self.waiting.lock());

@@ -31,7 +31,6 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
 /// the server has room for 64 of them per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// The maximum number of requests in a batch.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch accepts no more requests once its JSON exceeds this size, so that the server can run it
 /// in milliseconds.
@@ -83,8 +82,8 @@ impl Connector {
             .max(latency.unwrap_or_default() * 9)
             .max(self.first_timeout());
         let open = |timeout| Connection::open(&self.endpoints, &self.topics, timeout);
-        // The server may be slow, so the first attempt goes on. But it may also have begun during
-        // an outage, so a second one does not wait for it.
+        // If the first attempt is slow, start a second one, because the first may have begun during
+        // an outage. Keep the first running too, because the server may just be slow.
         let second = async {
             sleep(longest).await;
             open(longest).await
@@ -134,8 +133,8 @@ impl Connector {
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
-                // Ask twice: a busy server may start the statement only after the first answer. A
-                // write that is abandoned then has an unknown outcome, and cannot be retried.
+                // Abandon `stalled` only after two checks find its statement not running. A busy
+                // server may start the statement just after the first check.
                 let mut was_idle = false;
                 while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
                     sleep(if is_slow { STALL_TIMEOUT.1 } else { STALL_GRACE }).await;
@@ -319,7 +318,6 @@ impl RequestQueue {
     }
 }
 
-/// The statements in flight on one connection.
 struct Statements<'a> {
     connector: &'a Connector,
     /// The requests in each statement, and when it was sent.
@@ -331,8 +329,8 @@ struct Statements<'a> {
     /// True if this connection replaces a failed connection and has not yet run a statement
     /// successfully.
     is_replaced: bool,
-    /// True after a statement was rolled back. No more are sent, but the pipelined ones may finish,
-    /// because abandoning them would leave their outcome unknown.
+    /// True after a statement was rolled back. No new statements are sent, but those in flight may
+    /// finish, because abandoning them would leave their outcome unknown.
     is_draining: bool,
 }
 
@@ -410,11 +408,12 @@ impl<'a> Statements<'a> {
         if self.running.len() >= MAX_PIPELINED {
             return None;
         }
-        // A caller waits until such a request is written.
+        // Send at once if a caller is waiting for its request to be written to the socket.
         if queue.next.iter().any(|queued| queued.request.written.is_some()) {
             return Some(*last_sent);
         }
-        // A release and the acquire that follows it go out together.
+        // Do not delay a full batch or the second statement in flight, which is often the acquire
+        // that follows a release.
         let is_due = self.running.len() == 1 || queue.next.len() >= MAX_BATCH_NAMES;
         Some(*last_sent + self.interval? * u32::from(!is_due))
     }

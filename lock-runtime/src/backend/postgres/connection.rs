@@ -78,7 +78,8 @@ impl Connection {
         topics: &Arc<Subscriptions>,
         longest: Duration,
     ) -> BackendResult<Self> {
-        // All endpoints have the same callback, which has a timeout of its own.
+        // Fetch the credentials once, because all endpoints share the callback. The callback has
+        // its own timeout.
         let login = OptionFuture::from(endpoints.first().map(Endpoint::login)).await;
         let login = login.transpose()?.flatten();
         let mut attempts = FuturesUnordered::new();
@@ -179,7 +180,8 @@ impl Connection {
     /// Runs requests in one transaction, and returns their replies. Concurrent calls send their
     /// statements in the order in which their futures are first polled.
     pub(super) async fn run(&self, mut batch: Batch) -> BackendResult<Vec<Value>> {
-        // The driver runs on this thread, so it is not polled before the query below is queued.
+        // Registering before the query is queued is safe: the driver runs on this thread, so it
+        // cannot run in between.
         self.writes.notify_when_written(std::mem::take(&mut batch.written));
         let (index, parameters) = batch.statement();
         let row = match self.prepared.get() {
@@ -199,7 +201,8 @@ impl Connection {
             return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify).map_err(|mut failure| {
-            // A short-lived role loses its permissions. The next connection gets a new one.
+            // With a `credentials` callback, every error is retryable: a short-lived role may have
+            // lost its permissions, and the next connection logs in with a new role.
             if self.endpoint.credentials.is_some() {
                 failure.kind = BackendErrorKind::Transient;
             }

@@ -88,7 +88,6 @@ impl Endpoint {
         Ok(servers.into_iter().map(endpoint).collect())
     }
 
-    /// Asks the `credentials` callback, if there is one.
     pub(super) async fn login(&self) -> BackendResult<Option<Login>> {
         let login = OptionFuture::from(self.credentials.as_ref().map(Credentials::fetch)).await;
         login
@@ -178,7 +177,6 @@ impl Endpoint {
         })
     }
 
-    /// Opens a socket, without TLS.
     pub(super) async fn open_stream(&self) -> BackendResult<Box<dyn Stream>> {
         let connected = if is_socket(&self.address) {
             // A leading `@` stands for the NUL that begins a name in Linux's abstract namespace.

@@ -27,7 +27,8 @@ pub(super) async fn run(connector: Arc<Connector>) {
         };
         connector.topics.set_listening(true);
         while timeout(PING_INTERVAL, &mut connection.driver).await.is_err() {
-            // A former primary may stay up, and would never send a notification again.
+            // Reconnect if the server has become read-only. A demoted primary may stay up, but
+            // sends no more notifications.
             let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
             if !matches!(timeout(OPEN_TIMEOUT, is_read_only).await, Ok(Ok(false))) {
                 break;

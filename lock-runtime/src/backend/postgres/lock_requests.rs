@@ -117,7 +117,7 @@ impl<'a> Acquire<'a> {
         }
     }
 
-    /// Describes the position that a release gives to a successor.
+    /// Builds the wait queue entry that a release adds for `successor`.
     pub(super) fn of_successor(name: &'a str, successor: &Successor) -> Self {
         Self {
             waited_ms: Some(millis(successor.waited)),

@@ -56,7 +56,8 @@ use crate::once::record::NewResult;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// Renewals and releases do not count, so they wait behind this many requests at most.
+/// Limits the acquires in flight, so that renewals and releases never queue behind more than this
+/// many requests.
 const MAX_ACQUIRES_IN_FLIGHT: usize = 1_024;
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of keys that one call may lock. Each key takes an advisory lock, and the
@@ -127,7 +128,8 @@ impl Database {
 }
 
 impl PostgresBackend {
-    /// `credentials` are for the servers of `url`, unless `settings` has its own.
+    /// Creates the backend, without connecting. `credentials` is used only if `settings` has no
+    /// `credentials` callback.
     pub(crate) fn new(
         url: &str,
         credentials: Option<Credentials>,
@@ -249,7 +251,6 @@ impl PostgresBackend {
         })
     }
 
-    /// Sends a request on the `locks` connection.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: Request<'_>,

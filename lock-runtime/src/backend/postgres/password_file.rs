@@ -22,7 +22,7 @@ impl PasswordFile {
             return None;
         }
         if is_accessible(&self.path, 0o077) {
-            // In an outage, this runs for every attempt to connect.
+            // Warn only once, because every connection attempt reads the file.
             if !self.has_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     path = %self.path.display(),

@@ -43,9 +43,9 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     }
 }
 
-/// Switches to the role that should own the schema: the owner of the database or the schema if this
-/// role belongs to it, or else one of its groups that may create it. A login role may be
-/// short-lived, and what it owns would be closed to the next one.
+/// Switches to a group role before the schema is created, so that the group owns it. A login role
+/// may be short-lived, and its successor could not access its objects. Prefers the owner of the
+/// schema or database, and otherwise picks a group with the CREATE privilege.
 const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), true) FROM (
     SELECT grantee FROM aclexplode(coalesce(
         (SELECT acldefault('n', relowner) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),

@@ -14,7 +14,8 @@ use crate::error::LockError;
 
 pub(crate) fn open(pool: &PgPool, settings: &BackendSettings) -> Result<PostgresBackend, LockError> {
     let (url, pool) = (libpq_url(&pool.connect_options()), pool.clone());
-    // Asked for each connection, because `set_connect_options` may have rotated the password.
+    // Read the pool's options for each new connection, because `set_connect_options` may have
+    // changed the password.
     let credentials = Credentials::new(move || {
         let options = pool.connect_options();
         let password = hidden_settings(&options).password().unwrap_or_default().to_owned();
@@ -24,8 +25,8 @@ pub(crate) fn open(pool: &PgPool, settings: &BackendSettings) -> Result<Postgres
     PostgresBackend::new(&url, Some(credentials), settings)
 }
 
-/// Returns a URL with the settings that have no getter. sqlx panics if the host or the user does
-/// not fit into a URL, so both are replaced.
+/// Returns the options as a URL, to read the settings that have no getter. The host and user are
+/// placeholders, because sqlx panics if they are not valid in a URL.
 fn hidden_settings(options: &PgConnectOptions) -> Url {
     options.clone().host("host").username("user").to_url_lossy()
 }

@@ -115,7 +115,6 @@ impl SharedEncryption {
         sends_host_name: false,
     };
 
-    /// Reads the certificates, and builds the TLS client.
     pub(super) fn new(settings: &TlsSettings<'_>, provider: Option<Arc<CryptoProvider>>) -> Result<Self, LockError> {
         let (parameters, builder, mode) = (settings.parameters, settings.builder, settings.mode);
         if mode == Mode::Disable {
@@ -186,7 +185,6 @@ impl SharedEncryption {
     }
 }
 
-/// The TLS client for one host.
 #[derive(Clone)]
 pub(super) struct Encryption {
     mode: Mode,

@@ -31,7 +31,8 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// Notified when the request has been written to the socket. Such a request is not held back.
+    /// Notified when the request has been written to the socket. If set, the batcher sends the
+    /// request without delay.
     pub(super) written: Option<Arc<Notify>>,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
     /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.

@@ -15,8 +15,8 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::sync::Mutex;
 
-/// How often workers poll. They must, because jobs enqueued in a user's transaction send no
-/// notification.
+/// How often workers poll. Polling is needed because a job that is enqueued in a user's transaction
+/// sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Without `LISTEN`, a worker polls each lock that it watches. To limit the load, the poll interval
 /// is this value times the number of locks, but at least `POLL_INTERVAL`.

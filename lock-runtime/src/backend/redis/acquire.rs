@@ -22,7 +22,7 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
-/// A call that waits no longer than this may have no time for a second request.
+/// A call with a `max_wait` up to this long may have no time for a second request.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -43,7 +43,8 @@ impl RedisBackend {
             .as_ref()
             .is_err_and(|failure| failure.kind == BackendErrorKind::Unconfirmed)
         {
-            // The server has granted the lock. A release that fails is retried in the background.
+            // The server granted the lock, but too few replicas confirmed it, so release it. A
+            // failed release is retried in the background.
             let (parts, release) = (claim.parts(), || Release::new(AfterRelease::Nothing));
             let releases = parts
                 .iter()
@@ -61,8 +62,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // SET ignores the wait queue. That is harmless if a release passes the lock on, but a lock
-        // with `hold_at_least` ends by expiring, and a gap for pollers leaves it free.
+        // A plain SET ignores the wait queue, so use it only if the lock is never free while it has
+        // waiters. That rules out `hold_at_least`, which ends by expiry, and `turns_for_pollers`.
         let may_set = claim.is_plain()
             && request.queue.is_none()
             && request.waited.is_zero()
@@ -97,8 +98,8 @@ impl RedisBackend {
                 (Some(Ok(Value::BulkString(holder))), _, Some(Ok(Value::Int(pttl)))) if !is_shared(&holder) => {
                     return Ok(Acquired::refused(reply::stored_lock(&holder, pttl)));
                 }
-                // The value of a shared lock may name a holder that has left. A call that waits
-                // learns the holder from its next request, which must get it a position soon.
+                // Report no holder, because a shared lock's value may name one that has left. The
+                // call is going to wait, and its next request returns the real holder.
                 (Some(Ok(Value::BulkString(_))), ..) if has_time => {
                     return Ok(Acquired::refused(StoredLock::unknown(None)));
                 }
@@ -184,7 +185,8 @@ impl RedisBackend {
         let Some(queue) = request.queue else {
             return script;
         };
-        // A script cannot wait for replicas, so with `min_replicas` a release grants nothing.
+        // With `min_replicas`, a release must not grant the lock directly to this waiter, because a
+        // script cannot wait for replicas.
         let grants = !queue.grant_ttl.is_zero() && self.0.min_replicas == 0;
         let arrival = queue.arrival.map(|arrival| arrival.to_string()).unwrap_or_default();
         script
@@ -221,7 +223,8 @@ impl RedisBackend {
         topology.run_unsplit(claim.name(), &script, deadline).await
     }
 
-    /// Needs the fewest permissions, and works during a slot migration.
+    /// Acquires an exclusive lock without using its wait queue. This needs fewer permissions, and
+    /// works during a slot migration.
     async fn acquire_without_queue(
         &self,
         claim: &Claim,

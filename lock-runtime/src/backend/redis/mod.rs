@@ -168,7 +168,6 @@ impl RedisBackend {
         }))
     }
 
-    /// Returns a backend that uses the same connections but another namespace.
     #[cfg(feature = "__admin")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
         let shared = &self.0;
@@ -306,8 +305,8 @@ impl Backend for RedisBackend {
             if self.0.topology.run(step.name(), &script, &deadline).await? == Value::Int(1) {
                 return Ok(());
             }
-            // The slot may have issued this token. If the claim still holds its locks, the token
-            // went to another key.
+            // The slot's stream was already past `fence`, so another holder of these locks may have
+            // that token. Renew the locks to prove that this claim has held them all along.
             let parts = step.parts();
             let claims: Vec<_> = parts.iter().map(|part| (part, ttl)).collect();
             for renewed in self.renew_batch(&claims, &deadline).await {

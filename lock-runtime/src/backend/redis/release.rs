@@ -35,8 +35,8 @@ impl Server for RedisBackend {
     async fn send_release(&self, claim: &Claim, release: Release, timeout: Duration) -> BackendResult<Released> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         let written = release.written.filter(|_| self.has_one_connection());
-        // Try a conditional delete first, which is cheaper than a script. It fails if a waiter has
-        // marked the lock's value, so it is of no use to a caller that does not wait for the reply.
+        // Try a conditional delete first, which is cheaper than a script. The delete fails if the
+        // lock has a waiter, so use it only if the caller waits for the reply.
         if claim.value.mode == LockMode::Exclusive
             && release.after == AfterRelease::Nothing
             && !claim.is_contended

@@ -36,7 +36,7 @@ impl RedisBackend {
         Box::pin(calls.collect::<FuturesUnordered<_>>().flatten())
     }
 
-    /// Renews claims of one mode and slot. Returns the replies in their order.
+    /// Renews claims that have the same mode and hash slot. Returns one reply per claim, in order.
     pub(super) async fn renew_batch(
         &self,
         claims: &[(&Claim, Duration)],

@@ -20,7 +20,7 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
 
 const UNQUEUED: &[u8] = b"unqueued";
 
-/// Returns true if the server has refused an acquire its position in the wait queue.
+/// Returns true if the server could not add the claim to the wait queue.
 pub(super) fn is_unqueued(reply: &Value) -> bool {
     matches!(reply.as_sequence(), Some([Value::BulkString(kind), ..]) if kind == UNQUEUED)
 }
@@ -149,7 +149,6 @@ pub(super) fn subscriber_counts(reply: Value) -> Vec<usize> {
     }
 }
 
-/// Parses the reply to SCAN into the next cursor and the names of the Redis keys found.
 pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
     if let Value::Array(parts) = reply
         && let [cursor, Value::Array(names)] = parts.as_slice()

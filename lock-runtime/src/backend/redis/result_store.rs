@@ -69,8 +69,8 @@ impl RedisBackend {
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
 
-    /// Returns the cached result in place of `acquired`, if there is one. For an acquire that could
-    /// not look for it in the same request.
+    /// Returns the cached result if there is one, and otherwise `acquired`. Used after an acquire
+    /// script that could not check for the result itself.
     pub(super) async fn prefer_result(
         &self,
         claim: &Claim,

@@ -27,7 +27,7 @@ pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.
 pub(super) static WATCH: LuaScript = script!("lib/mark.lua", "mark_for_notification.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
-// For shared locks, semaphores and multi-lock claims.
+// For multi-key claims, locks with several holders, and the server check.
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");

@@ -46,7 +46,6 @@ struct Channels {
     by_name: BTreeMap<String, Channel>,
     /// The claims that wait for a message on `granted_channel`, by owner token.
     claims: HashMap<Uuid, Arc<Inbox>>,
-    /// True while the connection task (`run`) is running.
     has_task: bool,
 }
 
@@ -394,7 +393,8 @@ impl Subscription for ClaimSubscription {
 
 impl Drop for ClaimSubscription {
     fn drop(&mut self) {
-        // The claim subscribes again for each request, before it drops its last subscription.
+        // Remove only this subscription's inbox. A newer subscription of the same claim may have
+        // replaced it.
         let claims = &mut self.channel.subscriptions.channels.lock().claims;
         if claims
             .get(&self.token)

@@ -27,7 +27,7 @@ pub(in crate::backend) async fn repeated_request_leases_same_jobs(fixture: Store
     fixture.due("c").await;
     let second = fixture.lease(&request).await.leased;
     assert_eq!(first.len(), 2);
-    // The third token has no job yet.
+    // The resent request leases the new job with its unused third token.
     assert_eq!(second.len(), 3);
     for (first, second) in first.iter().zip(&second) {
         assert_eq!(
@@ -50,7 +50,7 @@ pub(in crate::backend) async fn job_is_not_leased_before_it_is_due(fixture: Stor
     assert!(job.age >= delay);
 }
 
-pub(in crate::backend) async fn expired_lease_uses_attempt_except_first_time(fixture: StoreFixture) {
+pub(in crate::backend) async fn first_lease_expiry_does_not_count_as_attempt(fixture: StoreFixture) {
     let delay = Duration::from_millis(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
     soon("it is due", async || (fixture.counts().await[0] == 1).then_some(())).await;
@@ -137,7 +137,7 @@ pub(in crate::backend) async fn ended_lease_is_not_extended(fixture: StoreFixtur
 }
 
 pub(in crate::backend) async fn job_whose_leases_keep_expiring_becomes_dead_letter(fixture: StoreFixture) {
-    // Every job gets a minimum of attempts, because its body may never have started.
+    // A job whose worker dies gets a minimum number of attempts, even with `max_attempts = 1`.
     for (max_attempts, attempts_made) in [
         (1, MIN_ATTEMPTS_AFTER_DEATHS),
         (MIN_ATTEMPTS_AFTER_DEATHS + 1, MIN_ATTEMPTS_AFTER_DEATHS + 1),

@@ -12,7 +12,7 @@ pub(in crate::backend) async fn job_made_due_is_leased_early(fixture: StoreFixtu
     assert!(job.early > LONG / 2 && job.early <= LONG, "{:?}", job.early);
 }
 
-pub(in crate::backend) async fn returned_early_job_waits_for_due_time_again(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_handed_back_early_waits_for_due_time(fixture: StoreFixture) {
     let id = fixture.delayed("a").await;
     fixture.make_due(id).await;
     fixture.settle(&fixture.lease_one().await, JobResult::HandedBack).await;

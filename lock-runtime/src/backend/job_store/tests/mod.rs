@@ -95,7 +95,6 @@ impl StoreFixture {
         job.pop().expect("a job can be leased")
     }
 
-    /// Waits until a job can be leased, and leases it.
     async fn lease_soon(&self) -> LeasedJob {
         soon("a job can be leased", async || self.lease_due(1).await.pop()).await
     }
@@ -139,7 +138,6 @@ impl StoreFixture {
         self.store.settle(id, token, &result, true, TIMEOUT).await.unwrap()
     }
 
-    /// Enqueues a job and makes it a dead letter.
     async fn dead(&self, group: &str) -> Uuid {
         let id = self.due(group).await;
         let job = self.lease_one().await;
@@ -148,7 +146,6 @@ impl StoreFixture {
         id
     }
 
-    /// Enqueues a job and reports it as unsupported.
     async fn unsupported(&self, group: &str) -> Uuid {
         let id = self.due(group).await;
         let job = self.lease_one().await;
@@ -289,7 +286,7 @@ macro_rules! conformance {
                 oldest_due_job_is_leased_first
                 group_waits_for_retry_of_its_first_job
                 job_stays_first_in_group_until_it_ends
-                groups_differ_by_any_byte
+                similar_keys_form_separate_groups
                 next_job_is_leased_after_success
                 next_job_is_leased_after_dead_letter
                 next_job_is_leased_after_cancellation
@@ -301,7 +298,7 @@ macro_rules! conformance {
                 one_job_is_leased_per_token
                 repeated_request_leases_same_jobs
                 job_is_not_leased_before_it_is_due
-                expired_lease_uses_attempt_except_first_time
+                first_lease_expiry_does_not_count_as_attempt
                 lease_expiring_before_start_uses_no_attempt
                 extended_lease_does_not_expire
                 ended_lease_is_not_extended
@@ -310,11 +307,11 @@ macro_rules! conformance {
                 job_with_expired_lease_cannot_be_made_due
                 many_expired_leases_are_all_leased_again;
             results: successful_job_is_removed
-                late_success_counts_while_job_waits
-                late_success_counts_while_another_worker_runs_job
-                late_success_counts_for_dead_letter
+                late_success_completes_requeued_job
+                late_success_completes_job_leased_by_another_worker
+                late_success_completes_dead_letter
                 late_postponement_refunds_attempt
-                other_late_results_are_ignored
+                late_failure_or_hand_back_is_ignored
                 result_for_ended_job_is_ignored
                 result_with_unknown_token_is_ignored
                 next_attempt_waits_for_its_delay
@@ -325,11 +322,11 @@ macro_rules! conformance {
             unsupported: unsupported_job_is_reported_and_leased_by_id
                 unsupported_job_stays_first_and_keeps_attempts
                 each_unsupported_job_is_reported_once
-                long_unsupported_job_dies_after_every_worker_checked_it
+                unsupported_job_expires_only_after_all_workers_checked_it
                 unsupported_job_is_cancelled
                 unsupported_jobs_count_toward_limit;
             making_due: job_made_due_is_leased_early
-                returned_early_job_waits_for_due_time_again
+                job_handed_back_early_waits_for_due_time
                 only_job_waiting_for_lock_is_made_due
                 only_first_job_of_group_is_made_due
                 ended_running_or_unknown_job_is_not_made_due
@@ -368,7 +365,7 @@ macro_rules! conformance {
                 success_notifies_waiters
                 dead_letter_notifies_waiters
                 cancellation_notifies_waiters
-                last_expired_lease_notifies_waiters;
+                job_dying_of_expired_leases_notifies_waiters;
         }
     };
     (@ $fixture:path; $($group:ident: $($name:ident)+;)+) => {

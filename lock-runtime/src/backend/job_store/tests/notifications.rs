@@ -104,7 +104,7 @@ pub(in crate::backend) async fn cancellation_notifies_waiters(fixture: StoreFixt
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn last_expired_lease_notifies_waiters(fixture: StoreFixture) {
+pub(in crate::backend) async fn job_dying_of_expired_leases_notifies_waiters(fixture: StoreFixture) {
     let max_attempts = 1;
     let id = fixture
         .stored(NewJob {

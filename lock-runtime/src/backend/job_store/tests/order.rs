@@ -73,7 +73,7 @@ pub(in crate::backend) async fn job_stays_first_in_group_until_it_ends(fixture: 
     assert_eq!(fixture.lease_one().await.id, second);
 }
 
-pub(in crate::backend) async fn groups_differ_by_any_byte(fixture: StoreFixture) {
+pub(in crate::backend) async fn similar_keys_form_separate_groups(fixture: StoreFixture) {
     let groups = [
         "",
         "a",
@@ -138,7 +138,7 @@ async fn two(fixture: &StoreFixture) -> (LeasedJob, Uuid) {
 async fn is_next(fixture: &StoreFixture, id: Uuid) {
     let job = fixture.lease_one().await;
     assert_eq!(job.id, id);
-    // It is leased long before its scheduled time, because the lock was just released.
+    // The job is leased long before its due time, because the lock was just released.
     assert!(job.early > LONG / 2, "{:?}", job.early);
 }
 
@@ -192,7 +192,7 @@ pub(in crate::backend) async fn next_job_is_leased_early_with_restarted_delay(fi
     fixture.settle(&first, JobResult::Done).await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, second);
-    // Its delay has restarted.
+    // The second job's delay has restarted.
     assert!(
         job.early + settled.elapsed() + SHORT >= delay && job.early <= delay,
         "{:?}",

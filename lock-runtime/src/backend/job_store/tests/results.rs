@@ -11,11 +11,11 @@ pub(in crate::backend) async fn successful_job_is_removed(fixture: StoreFixture)
     assert_eq!(fixture.lease(&request(1, LONG)).await, LeasedJobs::default());
 }
 
-pub(in crate::backend) async fn late_success_counts_while_job_waits(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_success_completes_requeued_job(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let second = fixture.due("a").await;
     let former = fixture.abandon(id).await;
-    // The job is waiting again and is due later.
+    // This request ends the expired lease, so the job is waiting again.
     let leases = fixture.lease(&request(0, LONG)).await;
     assert_eq!(leases.leased, []);
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::Settled);
@@ -23,7 +23,7 @@ pub(in crate::backend) async fn late_success_counts_while_job_waits(fixture: Sto
     assert_eq!(leased_ids(&fixture.lease_due(5).await), [second]);
 }
 
-pub(in crate::backend) async fn late_success_counts_while_another_worker_runs_job(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_success_completes_job_leased_by_another_worker(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let second = fixture.due("a").await;
     let former = fixture.abandon(id).await;
@@ -40,7 +40,7 @@ pub(in crate::backend) async fn late_success_counts_while_another_worker_runs_jo
     assert_eq!(fixture.lease_one().await.id, second);
 }
 
-pub(in crate::backend) async fn late_success_counts_for_dead_letter(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_success_completes_dead_letter(fixture: StoreFixture) {
     let max_attempts = 1;
     let id = fixture
         .stored(NewJob {
@@ -63,7 +63,7 @@ pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: Store
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
     assert_eq!(present.attempts_made, 2);
-    // The second request is a retry.
+    // Send the result twice, to check that the attempt is refunded only once.
     for _ in 0..2 {
         let postponed = JobResult::Postponed {
             delay: LONG,
@@ -76,7 +76,7 @@ pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: Store
     assert!(fixture.extend(&present, LONG).await);
 }
 
-pub(in crate::backend) async fn other_late_results_are_ignored(fixture: StoreFixture) {
+pub(in crate::backend) async fn late_failure_or_hand_back_is_ignored(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;

@@ -23,7 +23,7 @@ pub(in crate::backend) async fn unsupported_job_is_reported_and_leased_by_id(fix
     };
     assert_eq!((reported.id, reported.payload.as_str()), (id, "a job for a"));
 
-    // It is leased before the due jobs.
+    // The requested unsupported job is leased before this due job.
     fixture.due("b").await;
     let supported = vec![Uuid::new_v4(), id];
     let leases = fixture
@@ -113,7 +113,7 @@ pub(in crate::backend) async fn each_unsupported_job_is_reported_once(fixture: S
     assert_eq!(again.iter().map(|call| call.id).collect::<Vec<_>>(), [calls[4]]);
 }
 
-pub(in crate::backend) async fn long_unsupported_job_dies_after_every_worker_checked_it(fixture: StoreFixture) {
+pub(in crate::backend) async fn unsupported_job_expires_only_after_all_workers_checked_it(fixture: StoreFixture) {
     let id = fixture.unsupported("a").await;
     let next = fixture.due("a").await;
     fixture.after(SHORT).await;
@@ -135,7 +135,7 @@ pub(in crate::backend) async fn long_unsupported_job_dies_after_every_worker_che
     assert_eq!(record.cause.as_deref(), Some("unknown function"));
     assert_eq!(record.error, Some(format!("{UNSUPPORTED_ERROR}never heard of it")));
     assert_eq!(fixture.lease_soon().await.id, next);
-    // After the retry, it is a normal job.
+    // A retried dead letter is no longer marked as unsupported.
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     assert_eq!(fixture.record(id).await.cause, None);
 }

@@ -64,8 +64,7 @@ pub(super) struct StoredJob {
     pub(super) delay: Duration,
     pub(super) max_attempts: u32,
     pub(super) attempts_made: u32,
-    /// How many job leases expired before the worker had started the job's function. These do not
-    /// count as attempts.
+    /// The number of expired job leases that did not count as attempts. See `MAX_STALLS`.
     pub(super) stalls: u32,
     /// The token of the last job lease under which a worker started the job's function.
     pub(super) started: Option<Uuid>,

@@ -1,4 +1,4 @@
-//! The tests for all job stores, and the lifetime of a named store.
+//! Runs the job store conformance tests in memory, and tests how long a named store lives.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -139,7 +139,6 @@ pub(crate) fn crypto_provider() -> Option<Arc<CryptoProvider>> {
         .or_else(|| linked::provider().map(Arc::new))
 }
 
-/// The crypto providers that are compiled into rustls.
 mod linked {
     use tokio_rustls::rustls::crypto::CryptoProvider;
 
@@ -261,7 +260,6 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
     Ok((roots, named))
 }
 
-/// Verifies the server's certificate and handshake signature.
 #[derive(Debug)]
 struct Verifier {
     /// If this is `None`, every certificate is accepted.

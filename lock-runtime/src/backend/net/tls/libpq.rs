@@ -119,7 +119,6 @@ impl SharedConfig {
     }
 }
 
-/// Loads the client's certificate and private key.
 fn identity(certificate: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, LockError> {
     let (chain, key) = parse_identity(certificate, key)?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| {
@@ -380,8 +379,6 @@ fn has_other_name(server: &Certificate, host: &str) -> bool {
     !has_same_kind && common_name.is_some_and(|name| is_host(name.value.value()))
 }
 
-/// Returns true if `signature` is a valid signature of `message` by the key of `signer`, using one
-/// of `algorithms`.
 fn has_signed(
     signer: &Certificate,
     algorithms: impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm>,

@@ -136,8 +136,8 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Returns false while a job's row is locked from outside, and for as long as its worker has
--- extended the job lease in the meantime.
+-- Returns true if a job's overdue lease may be ended now. It may not while another transaction
+-- locks the job's row, or while an extension stored as 'job extended' is valid.
 CREATE OR REPLACE FUNCTION distributed_lock.may_expire(job_id uuid, lease_token uuid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -453,7 +453,8 @@ BEGIN
       UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint),
         is_started = is_started OR request ? 'starts'
         WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
-      -- If the row is locked, note the extension beside it. The body must not start then.
+      -- If another transaction has locked the job's row, store the extension in `expiring_value`
+      -- instead. A request to start the job just fails.
       IF NOT FOUND AND NOT request ? 'starts' THEN
         PERFORM set_value('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
         FROM job WHERE token = lease_token;

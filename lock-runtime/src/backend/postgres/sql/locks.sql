@@ -67,7 +67,7 @@ DECLARE
   ties bigint := coalesce(nullif(current_setting('distributed_lock.ties', true), ''), '0');
 BEGIN
   FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
-    -- A transaction that is already tied may commit after a release, and so may its result.
+    -- A released lease is accepted only to cache a result in a transaction that is already tied.
     SELECT ttl_ms, token INTO lease_ms, lease_token FROM distributed_lock.holder
     WHERE name || '' = lock_name AND fence = lease_fence
       AND (NOT is_released OR (ties > 0 AND request ? 'result')) FOR KEY SHARE;
@@ -173,7 +173,7 @@ BEGIN
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
 
--- Notifies the first waiter, and those behind it that fit together with it and with the holders.
+-- Notifies the first waiter, and the following waiters that could hold the lock at the same time.
 CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -345,8 +345,8 @@ BEGIN
       refusals := refusals || coalesce(conflict(request, lock_name, arrival, clock), '[]');
     END LOOP;
   END IF;
-  -- Look for a result only now: a tied transaction may have committed it just before it let go of
-  -- the lock.
+  -- Check for a cached result only after checking the locks. A tied transaction may have committed
+  -- a result just before its lock became free.
   IF request ? 'max_result_len' THEN
     cached := get_value('result', names->>0);
   END IF;
@@ -386,7 +386,8 @@ BEGIN
       reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
-    -- A waiter with more permits may have been refused only so that this claim could go first.
+    -- Wake the waiters that allow more permits than this claim. They may have been refused only
+    -- because this claim was ahead of them.
     PERFORM notify_waiters(each_name) FROM unnest(left_queues) each_name
     WHERE EXISTS (SELECT FROM waiters(each_name) WHERE max_holders > (request->'max_holders')::bigint);
   END IF;
@@ -632,7 +633,7 @@ BEGIN
     WHERE kind = 'result' AND key = lock_name AND until > clock);
 END $$;
 
--- Replaces a record of a periodic job, unless it has the same or a larger number.
+-- Replaces a periodic job's record, unless the stored record has the same or a larger number.
 CREATE OR REPLACE FUNCTION distributed_lock.write_record(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

@@ -159,9 +159,9 @@ CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE
     set_config('client_min_messages', 'warning', true))
 $$;
 
--- Returns true if a transaction from outside, such as an operator's, has changed or locked this
--- row. `locker` is the row's `xmax`. A tie does not count, and neither does a statement of this
--- library, which ends by itself.
+-- Returns true if another application's transaction, such as an operator's, has changed or locked
+-- this row. `locker` is the row's `xmax`. Tied transactions and this library's own statements do
+-- not count.
 CREATE OR REPLACE FUNCTION distributed_lock.is_locked(relation oid, place tid, locker xid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
@@ -169,13 +169,13 @@ DECLARE
   ids xid[] := ARRAY[locker];
   is_skipped boolean;
 BEGIN
-  -- The same number may also stand for several transactions.
+  -- `xmax` may be a multixact id, which stands for several transactions. Add its members.
   IF mxid_age(locker) BETWEEN 1 AND (SELECT mxid_age(relminmxid) FROM pg_class WHERE oid = relation)
   THEN
     ids := ids || ARRAY(SELECT xid FROM pg_get_multixact_members(locker));
   END IF;
-  -- `xmax` stays after its transaction has ended. Find that out without a lock, which is a write.
-  -- It has only the low 32 bits of the id.
+  -- Keep only the transactions that are still running, because `xmax` stays set after they end.
+  -- `xmax` has 32 bits, so derive the 64-bit id that `pg_xact_status` needs from `next_id`.
   ids := ARRAY(SELECT id FROM unnest(ids) id,
       LATERAL (SELECT (next_id - id::text::bigint) & 4294967295 AS behind) distance
     WHERE id IS DISTINCT FROM pg_current_xact_id_if_assigned()::xid
@@ -184,7 +184,8 @@ BEGIN
   IF ids = '{}' THEN
     RETURN false;
   END IF;
-  -- Look for a tie before locking the row beside it, which would hide its id from `open_tie`.
+  -- Return early if only ties and this library's statements lock the row. The test lock below would
+  -- change the row's `xmax`, which `open_tie` needs to find the tied session.
   PERFORM pg_stat_clear_snapshot();
   IF ids <@ ARRAY(SELECT backend_xid FROM pg_stat_activity
     WHERE starts_with(query, 'CALL distributed_lock.')
@@ -205,14 +206,14 @@ RETURNS boolean LANGUAGE sql
 AS $$ SELECT CASE WHEN locker = 0 THEN true
   ELSE NOT distributed_lock.is_locked(relation, place, locker) END $$;
 
--- Returns true if the request could have to wait for a locked row. All requests of the manager
--- would wait behind it, so it fails instead. `acquire` and `release` ask only if the lock is in
--- use by others, because this takes as long as they do.
+-- Returns true if the request might have to wait for a locked row. Such a request fails instead,
+-- because it would delay all of the manager's requests. The check is slow, so `acquire` and
+-- `release` skip it for an uncontended lock.
 CREATE OR REPLACE FUNCTION distributed_lock.is_blocked(request jsonb)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   IF request ? 'id' THEN
-    -- The end of a job changes the next one in its group.
+    -- Also check the next job in the group, because ending a job updates that row.
     RETURN EXISTS (SELECT FROM (
       SELECT tableoid, ctid, xmax FROM job WHERE id = (request->>'id')::uuid
       UNION ALL
@@ -253,7 +254,7 @@ DECLARE
   is_queue_blocked boolean := false;
   ignored text;
 BEGIN
-  -- After a failover, the former primary may stay up. A client that only reads must leave it, too.
+  -- Fail even a read-only batch, so that the client disconnects from a demoted primary.
   IF current_setting('transaction_read_only') = 'on' THEN
     RAISE 'this session is read-only' USING ERRCODE = 'read_only_sql_transaction';
   END IF;
@@ -274,7 +275,8 @@ BEGIN
     replies := apply_simple(requests, clock_timestamp());
     must_flush := to_jsonb(replies) @? '$[*].fence';
   END IF;
-  -- Most changes of jobs also change the count of their namespace. They have batches of their own.
+  -- Most job requests update their namespace's row, so check whether it is locked. The first
+  -- request is enough, because job requests are batched separately from lock requests.
   IF requests->0->'names'->>0 = 'jobs ' || (requests->0->>'namespace') THEN
     is_queue_blocked := EXISTS (SELECT FROM namespace
       WHERE name = requests->0->>'namespace' AND NOT is_free(tableoid, ctid, xmax));
@@ -385,7 +387,7 @@ BEGIN
     DELETE FROM expiring_value WHERE ctid = ANY (ARRAY(SELECT ctid FROM expiring_value
       WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
     IF NOT FOUND THEN
-      -- `acquire` creates a new horizon if a search is slow again.
+      -- Old horizons are safe to delete: `acquire` creates a new one when a search is slow.
       DELETE FROM horizon WHERE ctid = ANY (ARRAY(SELECT ctid FROM horizon
         WHERE number < epoch_us(clock - interval '1 hour') LIMIT 200 FOR UPDATE SKIP LOCKED));
     END IF;

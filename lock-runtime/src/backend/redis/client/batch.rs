@@ -99,7 +99,8 @@ impl Batcher {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Sends the operation with the next batch. `written` is notified when that is on the socket.
+    /// Sends the operation with the next batch. Notifies `written` when the batch has been written
+    /// to the socket.
     pub(crate) fn send(
         &self,
         operation: Operation,
@@ -140,8 +141,8 @@ async fn run(
                 },
             }
         }
-        // Lets the requests that other threads have started join this batch. The scheduler runs
-        // those only when it has no task of its own left.
+        // Yield, so that requests from other threads can join this batch. The scheduler runs their
+        // tasks only when its local queue is empty.
         tokio::task::yield_now().await;
         let (mut operations, mut senders, mut written) = (Vec::<Operation>::new(), Vec::new(), Vec::new());
         while let Some(request) = next.take().or_else(|| requests.try_recv().ok()) {

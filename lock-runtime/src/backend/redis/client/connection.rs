@@ -22,7 +22,8 @@ use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// Renewals and releases do not count, so they wait behind this many requests at most.
+/// Limits the acquires in flight, so that renewals and releases never queue behind more than this
+/// many requests.
 const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
 /// How long the server waits for its replicas.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,7 +52,8 @@ pub(crate) struct ConnectionState {
     acquires: Semaphore,
     /// How many WAIT commands have been sent.
     waits: AtomicU64,
-    /// The number of the last WAIT that was answered, and its reply. Locked while one is in flight.
+    /// The sequence number and the reply of the last completed WAIT. Locked while a WAIT is in
+    /// flight.
     last_wait: tokio::sync::Mutex<(u64, usize)>,
     latency: Latency,
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
@@ -120,8 +122,8 @@ impl Connection {
         admit(&self.state.acquires, deadline).await
     }
 
-    /// Returns how many replicas have confirmed all that was written on this connection so far.
-    /// Concurrent callers share one WAIT.
+    /// Returns how many replicas have confirmed all writes on this connection so far. Concurrent
+    /// callers share one WAIT.
     pub(crate) async fn wait_for_replicas(&self, wanted: usize, deadline: &Deadline) -> BackendResult<usize> {
         let earlier_waits = self.state.waits.load(Ordering::Relaxed);
         let last = deadline.limit(self.state.last_wait.lock()).await;
@@ -182,7 +184,6 @@ impl Connection {
         self.check(replies.into_values().next().unwrap_or_default())
     }
 
-    /// Sends the commands of an operation together, and returns its replies.
     pub(crate) async fn run(
         &self,
         operation: Operation,

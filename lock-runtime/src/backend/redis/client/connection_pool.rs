@@ -60,7 +60,6 @@ pub(crate) struct ConnectionsShared {
 }
 
 impl Connections {
-    /// Does not connect yet.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,

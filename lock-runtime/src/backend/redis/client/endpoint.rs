@@ -103,7 +103,8 @@ impl Endpoint {
             (_, Some(_)) if failure.applied == Applied::NotSent => {
                 "; if the server does not use TLS on this port, begin the URL with `redis` instead of `rediss`"
             }
-            // TLS 1.3 rejects a client after the handshake, and a reset can overtake the alert.
+            // With TLS 1.3, a server rejects a client certificate after the handshake. The client
+            // may then see only a connection reset.
             (_, Some(_)) if is_closed => {
                 "; if the server requires a client certificate, pass one that it trusts to `Tls::client`"
             }
@@ -111,7 +112,6 @@ impl Endpoint {
         }
     }
 
-    /// Opens a connection for commands.
     pub(crate) async fn open(&self) -> BackendResult<Opened> {
         let last_attempt = Instant::now() + CONNECT_TIMEOUT - ANSWER_LIFETIME;
         loop {

@@ -43,7 +43,6 @@ pub(crate) fn redis_error(failure: &BackendError) -> Option<&RedisError> {
     failure.source.as_ref()?.downcast_ref()
 }
 
-/// Returns true if the server refused the user or the password, or requires one.
 pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| {
         error.kind() == ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))

@@ -49,8 +49,6 @@ impl NativeCommands {
         (version >= (7, 0)).then_some(Self { conditional_delete })
     }
 
-    /// Returns the command that deletes `key` if it has this value, or `None` if the server has no
-    /// such command.
     pub(crate) fn delete_if_equal(self, key: &str, value: &str) -> Option<Cmd> {
         Some(match self.conditional_delete? {
             ConditionalDelete::DelIfEq => command(("DELIFEQ", key, value)),

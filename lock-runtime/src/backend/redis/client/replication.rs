@@ -19,8 +19,8 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 #[derive(Clone)]
 pub(crate) struct ReplicatedServer {
     pub(crate) connections: Connections,
-    /// For the acquires that wait for replicas. WAIT blocks its connection, and must not delay
-    /// renewals and releases.
+    /// A separate connection for acquires that wait for replicas. WAIT blocks its connection, and
+    /// must not delay renewals and releases.
     confirmed: Connections,
 }
 
@@ -41,7 +41,7 @@ impl ReplicatedServer {
         self.connections.get(deadline).await.map_err(CommandError::Unavailable)
     }
 
-    /// Runs a script. After an `Unconfirmed` error, the caller must undo what it has written.
+    /// Runs a script. After an `Unconfirmed` error, the caller must undo the script's writes.
     ///
     /// Set `with_asking` after an ASK redirect: a cluster node serves a slot that is still
     /// migrating to it only if ASKING is sent first.

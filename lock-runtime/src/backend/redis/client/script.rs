@@ -43,7 +43,8 @@ pub(crate) struct ScriptCall {
     pub(crate) written: Option<Arc<Notify>>,
 }
 
-/// A call that acquires a lock. It counts towards its connection's limit, and may await replicas.
+/// The settings of a script call that acquires a lock. Such a call counts towards the connection's
+/// limit on acquires, and may wait for replicas.
 #[derive(Clone, Copy)]
 pub(crate) struct AcquireCall {
     pub(crate) min_replicas: usize,
@@ -96,8 +97,6 @@ impl ScriptCall {
     }
 
     /// Returns this call as an EVAL command with the script's source, which the server then caches.
-    /// SCRIPT LOAD is not used because a cluster client sends it to all nodes, so one hanging node
-    /// would fail the call.
     pub(crate) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
         full.arg(self.script.text);

@@ -220,7 +220,6 @@ fn database(number: &str) -> Result<i64, LockError> {
     Ok(number.into())
 }
 
-/// Converts a connection failure into the error that `connect` returns.
 pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
     let unavailable = |source| LockError::backend(None, failure.reason, source);
     match failure.source.map(|source| source.downcast::<LockError>()) {
@@ -301,7 +300,7 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
         hint += "; if the server requires a password, put it into the URL";
     }
-    // So does a server that has no room for another client.
+    // Redis also closes new connections when it has reached `maxclients`.
     if is_closed {
         hint += "; the server may also have reached `maxclients`";
     }

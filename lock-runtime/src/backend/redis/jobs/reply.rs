@@ -149,7 +149,6 @@ pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64
     Some(ControlFlow::Break(GroupPage { jobs, count }))
 }
 
-/// Parses the result of `describe.lua`.
 fn described(reply: &Value, id: Uuid) -> Option<JobRecord> {
     let [state, at, text, payload] = array(reply)? else {
         return None;
@@ -197,7 +196,6 @@ fn state(name: &str) -> Option<JobState> {
     states.into_iter().find(|state| state_name(*state) == name)
 }
 
-/// Builds a `JobRecord` from a job's stored JSON (`record`) and its payload.
 fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
     let record: serde_json::Value = serde_json::from_slice(bytes(record)?).ok()?;
     let text = |name: &str| record[name].as_str().map(str::to_owned);

@@ -8,7 +8,7 @@
 -- - the same with 'unqueued', if the claim could not get its position
 local claim = claim_of(ARGV[1])
 local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
--- Only a claim that wants a position has these arguments. `QueueRequest` describes them.
+-- These arguments are passed only if the claim joins the wait queue. See `QueueRequest`.
 local arrival, keeps_free_keys, only_looks = tonumber(ARGV[6]), ARGV[7] == '1', ARGV[8] == '1'
 local waiter = ARGV[9] and {unpack(ARGV, 9)}
 local count = math.floor((#KEYS - 1) / 3)
@@ -33,7 +33,7 @@ if result then
   return {'cached', #result <= tonumber(max_result_len) and result or nil}
 end
 
--- Returns who is in the claim's way, and in how many ms that may change by itself.
+-- Returns the holder or waiter that blocks the claim, and the ms until it expires.
 local function blocker(lock)
   local first = lock.entries[1]
   if not lock.value then
@@ -66,7 +66,7 @@ if refusal[3] or only_looks then
     else
       has_left = leave(lock, claim)
     end
-    -- Notify nobody unless something has changed, or waiters would wake each other forever.
+    -- Notify waiters only if something has changed. Otherwise they would wake each other forever.
     if has_left or lock.entries[1] and not lock.value and not lock.is_reserved then
       settle(lock)
     elseif lock.is_reserved and select(2, entry_of(lock, claim)) == 1 then
@@ -77,8 +77,8 @@ if refusal[3] or only_looks then
 end
 
 if not claim.mode and is_holder(locks[1], claim) then
-  -- A claim that has its lock already must succeed even if the server is out of memory. Redis
-  -- ignores its memory limit after a script's first write.
+  -- Reacquiring a held lock must succeed even if the server is out of memory. PEXPIRE is allowed
+  -- then, and Redis ignores its memory limit after a script's first write.
   redis.call('PEXPIRE', locks[1].name, ttl_ms)
 end
 local fence, refused = draw_fences(stream, fences)
@@ -87,8 +87,8 @@ if refused then
 end
 local free_permits = tonumber(claim.mode) or 0
 for _, lock in ipairs(locks) do
-  -- The first of several holders replaces the lock's value. During a slot migration, the last
-  -- holder leaves the holder set, and then deletes the lock if its value is unchanged.
+  -- The first holder of a shared lock always writes a new value. Otherwise a release that is still
+  -- running in steps (migrating_holders.rs) could match the old value and delete the lock.
   local is_first = lock.count == 0
   -- Write the holder set first, so that a user without permission for it takes no lock.
   if claim.mode then

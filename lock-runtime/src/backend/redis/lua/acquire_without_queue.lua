@@ -31,8 +31,8 @@ if refused then
   return refused
 end
 if not set then
-  -- The claim holds the lock already. Write the value again: with `min_replicas`, WAIT confirms
-  -- only this connection's writes. Keep a mark, unless the value changes.
+  -- The claim already holds the lock. Write the value again, because WAIT (`min_replicas`) confirms
+  -- only this connection's writes. Keep a waiter's mark if the value is unchanged.
   redis.call('SET', lock, is_held_by(held, value) and held or value, 'PX', ttl_ms)
 end
 return {'granted', fence, fence and 0}

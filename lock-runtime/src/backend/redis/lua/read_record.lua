@@ -1,4 +1,4 @@
--- Returns {the server's time in milliseconds since 1970, a record of a periodic job or ''}.
+-- Returns {the server's time in ms since 1970, the periodic job's record or ''}.
 local record = KEYS[1]
 
 local time = redis.call('TIME')

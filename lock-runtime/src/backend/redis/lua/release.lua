@@ -28,7 +28,7 @@ if kind == 'result' then
   if stored.err then
     return stored
   end
-  -- The first entry is notified below.
+  -- Wake all waiters to read the result. `settle` below notifies the first one.
   for i = 2, #lock.entries do
     notify(lock.entries[i])
   end
@@ -56,8 +56,8 @@ elseif holds then
   end
 end
 
--- Other libraries poll (redis-py every 100 ms), so they would never get a lock that always passes
--- straight to the next waiter.
+-- Leave the lock free for a moment now and then. Other lock libraries poll (redis-py every 100 ms),
+-- so they would never get a lock that always passes straight to the next waiter.
 local first, next_gap = lock.entries[1], kind ~= 'result' and KEYS[5]
 local opens_gap = false
 if next_gap and holds and first and not lock.value then

@@ -1,4 +1,4 @@
--- Replaces a record of a periodic job, unless it has the same or a larger number.
+-- Replaces a periodic job's record, unless the stored record has the same or a larger number.
 local record = KEYS[1]
 local number, text, retention_ms = ARGV[1], ARGV[2], ARGV[3]
 

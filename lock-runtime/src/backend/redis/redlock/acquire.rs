@@ -120,8 +120,8 @@ impl QuorumServers {
                 break count.final_result();
             }
             if replies >= self.quorum() {
-                // Rivals block each other while they wait, so hardly wait for a server that is
-                // down.
+                // Wait only briefly if the remaining servers are known to be down. While this claim
+                // waits, its votes block competing claims.
                 let down = self.health.iter().filter(|health| health.has_failed()).count();
                 let is_hopeless = replies + down >= self.members.len();
                 let wait = if is_hopeless { VOTE_TIMEOUT.0 } else { vote_timeout };
@@ -132,7 +132,7 @@ impl QuorumServers {
                 break result;
             }
         };
-        // Lets the remaining votes finish in the background, because they can confirm the token.
+        // The remaining votes continue in the background. `raise_fence` may still count them.
         drop(votes);
         let fence = match result {
             VoteResult::Granted(grants) => {
@@ -161,7 +161,6 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Updates the estimates used to propose the next fencing token.
     fn observe_votes(&self, grants: &GrantedVotes) {
         if grants.is_too_high && !grants.is_counted {
             self.proposals.reset(grants.time, grants.highest_fence);
@@ -183,7 +182,7 @@ impl QuorumServers {
         let mut replies: FuturesUnordered<_> = self.members.iter().enumerate().map(raise).collect();
         let (mut raised, mut reached, mut failures) = (0, Vec::new(), Vec::new());
         // Once a majority has replied, wait for the other servers only until `limit`. If one of
-        // them hangs, a new claim gets its majority without it.
+        // them hangs, it is faster to fail and retry with a new claim.
         let mut limit = None;
         loop {
             let reply = match limit {
@@ -200,7 +199,7 @@ impl QuorumServers {
                 Ok(None) => failures.push(token_reached()),
                 Err(_) => failures.push(late_vote()),
             }
-            // Count again each time, because another task records the late votes.
+            // Recount on each reply, because late votes keep arriving in the background.
             let voted_below = |server: &&usize| pending_claim.voted_below(**server, fence);
             if raised + reached.iter().filter(voted_below).count() >= self.quorum() {
                 return Ok(());

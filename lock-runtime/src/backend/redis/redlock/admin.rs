@@ -127,7 +127,6 @@ impl AllNamespaces for RedlockBackend {
 }
 
 impl QuorumServers {
-    /// Returns a copy that uses another namespace and shares the connections to the servers.
     #[cfg(feature = "__admin")]
     fn in_namespace(&self, namespace: &str) -> Self {
         let members = self.members.iter().map(|member| member.in_namespace(namespace));

@@ -47,9 +47,9 @@
 //! without its data is safe: it grants no locks until the longest ttl has elapsed
 //! (`restart_guard.rs`).
 //!
-//! Even if a server does lose the lock, A and B never get the same token. Some server confirmed
-//! both. Whichever claim held the lock there later found the other's token in the counter, or a
-//! restarted counter, and confirmed a larger one.
+//! Even if a server does lose the lock, A and B never get the same token. At least one server
+//! confirmed both tokens. Its counter had passed the first token before it confirmed the second, so
+//! the two differ.
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
 //! few of them reply, or the counter was deleted, the counter restarts at the server's time plus 10

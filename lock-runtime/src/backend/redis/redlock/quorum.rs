@@ -16,8 +16,8 @@ pub(super) enum VoteResult {
     /// Another claim holds a majority.
     /// [`StoredLock::remaining`] is the time until the lock is free on a majority.
     Held(Option<StoredLock>),
-    /// No claim has a majority of the votes that have arrived. A server that is down counts for
-    /// nobody, or two rivals could each take the other for the holder.
+    /// No claim has a majority of the votes received. A server that is down counts for no claim.
+    /// Otherwise two competing claims could each conclude that the other holds the lock.
     Split,
     /// Too few servers replied.
     Undecided,
@@ -39,7 +39,6 @@ pub(super) struct GrantedVotes {
 pub(super) struct VoteCount {
     servers: usize,
     quorum: usize,
-    /// The fencing token that the claim proposes.
     proposal: u64,
     granted: usize,
     counted: usize,
@@ -147,7 +146,6 @@ impl VoteCount {
     }
 }
 
-/// Counts the replies to the renewal of one lease.
 #[derive(Default)]
 pub(super) struct RenewalCount {
     servers: usize,
@@ -192,7 +190,6 @@ impl RenewalCount {
     }
 }
 
-/// Counts the servers' replies to the release of one claim.
 #[derive(Default)]
 pub(super) struct ReleaseCount {
     servers: usize,
@@ -296,7 +293,7 @@ fn require_majority<T>(replies: Vec<BackendResult<T>>, quorum: usize) -> Backend
 
 #[cfg(test)]
 mod tests {
-    //! The results for three and for five servers.
+    //! Tests of the vote counts, mostly with three or five servers.
 
     use super::*;
     use crate::backend::{Applied, BackendErrorKind};
@@ -307,10 +304,9 @@ mod tests {
         BackendError::new(BackendErrorKind::Transient, Applied::Unknown, "no answer")
     }
 
-    /// The fencing token that the claims in these tests propose.
     const PROPOSAL: u64 = 5;
 
-    /// Granted by a server whose counter refuses the proposal.
+    /// A vote that grants the lock but rejects the proposed fencing token.
     fn granted_at(counter: u64, time: u64) -> BackendResult<Vote> {
         Ok(Vote::Ahead { counter, time })
     }
@@ -319,7 +315,7 @@ mod tests {
         granted_at(counter, 100)
     }
 
-    /// Granted by a server on which the proposal counts.
+    /// A vote that grants the lock and accepts the proposed fencing token.
     fn counted(time: u64) -> BackendResult<Vote> {
         Ok(Vote::Counted { time })
     }
@@ -340,7 +336,6 @@ mod tests {
         }))
     }
 
-    /// No reply.
     fn none() -> BackendResult<Vote> {
         Err(failure())
     }
@@ -401,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn proposal_is_too_high_if_smaller_counter_refuses_it() {
+    fn proposal_rejected_despite_lower_counter_is_too_high() {
         assert!(grants(3, [counted(30), granted(4)]).is_too_high);
         let both = grants(3, [granted_at(3, 40), granted_at(4, 50)]);
         assert!(both.is_too_high);
@@ -417,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_for_three_claims_are_split() {
+    fn vote_is_split_when_three_claims_tie() {
         let split = vote_count(3, [busy("a", Some(1)), busy("b", Some(1)), granted(1)]);
         assert_eq!(split.result(), Some(VoteResult::Split));
     }
@@ -455,7 +450,7 @@ mod tests {
     fn conflict_reports_time_until_majority_is_free() {
         let held = |votes| vote_count(3, votes).final_result();
         let (short, long, ever) = (Some(1), Some(9), None);
-        // This claim has one vote and needs one more: the one that expires first.
+        // This claim needs one more vote, so it waits for the rival's vote that expires first.
         assert_eq!(
             held([granted(1), busy("a", long), busy("a", short)]),
             held_by("a", short)
@@ -472,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_needs_majority_and_fails_when_none_is_possible() {
+    fn renewal_is_decided_once_majority_is_reached_or_impossible() {
         use Renewed::{Extended, Missing, Taken};
         assert_eq!(renewal(3, [Ok(Extended)]).result(), None);
         assert_eq!(renewal(3, [Ok(Extended), Ok(Taken)]).result(), None);
@@ -499,7 +494,7 @@ mod tests {
         assert_eq!(release(3, [Ok(Missing), Ok(Taken)]).result(), Some(Missing));
         assert_eq!(release(3, [Ok(Taken), Ok(Taken)]).result(), Some(Taken));
         assert_eq!(release(3, [Ok(Missing), Ok(Missing)]).result(), Some(Missing));
-        // The missing server may have the lock, so there may be a majority.
+        // The third server has not replied and may have the lock, so the result is still open.
         let open = release(3, [Ok(Done), Ok(Missing)]);
         assert_eq!(open.result(), None);
         assert_eq!(open.final_result(), Some(Done));

@@ -74,7 +74,6 @@ impl QuorumServers {
     }
 }
 
-/// The release of one claim on one server.
 struct ServerRelease {
     server: usize,
     claim: Claim,

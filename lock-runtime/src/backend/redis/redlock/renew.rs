@@ -37,7 +37,8 @@ impl QuorumServers {
             .iter()
             .map(|_| RenewalCount::new(self.members.len(), self.quorum()))
             .collect();
-        // Go on after the results are known, because the slowest server may have lost a key, too.
+        // Keep reading replies after the results are decided, because the slowest server may also
+        // have lost a lock that must be restored.
         let replies = stream::unfold(servers, |mut servers| async { Some((servers.next().await?, servers)) });
         let results = replies.map(Some).chain(stream::iter([None])).flat_map(move |replies| {
             let mut results = Vec::new();

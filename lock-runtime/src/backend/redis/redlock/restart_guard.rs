@@ -103,10 +103,10 @@ impl RestartGuard {
         let quorum = servers / 2 + 1;
         let silent = servers - 1 - others.len();
         let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
-        // Use `longest` if it is reliable, and otherwise wait at least `default_ttl`. Each lock's
-        // ttl is stored on a majority of the servers. So `longest` may be too short if the `silent`
-        // servers and those that `forgot` their data together form a majority. `forgot` is capped
-        // at `servers - quorum`, because we assume that only a minority loses its data.
+        // Each lock's ttl is stored on a majority of the servers. So `longest` may be too short if
+        // the servers that did not reply or lost their data form a majority. Wait at least
+        // `default_ttl` in that case. `forgot` is capped, because only a minority is assumed to
+        // lose its data.
         let longest = if silent + forgot.min(servers - quorum) < quorum {
             longest?
         } else {
@@ -182,7 +182,6 @@ async fn read_memory(
     })
 }
 
-/// The run id and uptime of a server process.
 struct ServerRun {
     run_id: String,
     up: Duration,
@@ -292,7 +291,6 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    /// The manager's default ttl.
     const DEFAULT: Duration = Duration::from_secs(30);
 
     fn guard(servers: u16) -> Arc<RestartGuard> {

@@ -21,9 +21,7 @@ use crate::sync::Mutex;
 
 pub(super) struct QuorumServers {
     pub(super) members: Vec<RedisBackend>,
-    /// One for each member.
     pub(super) health: Vec<Arc<Health>>,
-    /// Decides which servers may vote.
     pub(super) restart_guard: Arc<RestartGuard>,
     /// Increases on each reconnection to any server, because that server may have lost data.
     pub(super) data_loss_epoch: Arc<watch::Sender<u64>>,
@@ -36,7 +34,6 @@ pub(super) struct QuorumServers {
 }
 
 impl QuorumServers {
-    /// Returns the number of servers that form a majority.
     pub(super) fn quorum(&self) -> usize {
         self.members.len() / 2 + 1
     }
@@ -61,13 +58,13 @@ impl QuorumServers {
     }
 }
 
-/// Warns once when a server goes down. Calls go on working, so nothing else would show that the
-/// next failure stops them.
+/// Logs a warning when a server goes down. Calls still succeed without that server, so the loss of
+/// redundancy would otherwise go unnoticed.
 pub(super) struct Health {
     address: String,
     has_failed: AtomicBool,
     is_reported: AtomicBool,
-    /// For a server that comes and goes.
+    /// Rate-limits the warnings about a server that fails repeatedly.
     warnings: Mutex<LogThrottle>,
 }
 
@@ -85,8 +82,8 @@ impl Health {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// Records how a request has ended. One failure is normal, because servers and proxies close
-    /// idle connections.
+    /// Records the result of a request. Reports the server as down only after two failures in a
+    /// row, because servers and proxies close idle connections.
     pub(super) fn record<T>(&self, reply: &BackendResult<T>) {
         let Err(failure) = reply else {
             return self.has_failed.store(false, Ordering::Relaxed);
@@ -97,7 +94,8 @@ impl Health {
         }
     }
 
-    /// Only a vote shows that the server is back: one that is out of memory still renews.
+    /// Records the result of a vote request. Only a vote proves that the server has recovered,
+    /// because a server that is out of memory still accepts renewals.
     pub(super) fn record_vote<T>(&self, vote: &BackendResult<T>) {
         self.record(vote);
         if vote.is_ok() && self.is_reported.swap(false, Ordering::Relaxed) {

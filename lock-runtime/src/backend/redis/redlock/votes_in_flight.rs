@@ -7,8 +7,8 @@ use crate::backend::redis::client::connection::Connection;
 use crate::fence::Fence;
 use crate::sync::Mutex;
 
-/// For each server that has granted the lock, an upper bound of its fencing token counter just
-/// before that.
+/// For each server that has granted the lock, an upper bound on its fencing token counter just
+/// before the grant.
 pub(super) type CountersAtVote = [OnceLock<u64>];
 
 pub(super) struct PendingClaim(Mutex<Votes>);
@@ -60,8 +60,7 @@ impl PendingClaim {
         matches!(votes.requests[server], VoteRequest::NotSent)
     }
 
-    /// Starts a new record of counters, so that a late reply to an earlier acquire cannot change
-    /// it.
+    /// Starts a new list of counters, which late replies to an earlier acquire cannot change.
     pub(super) fn reset_counters(&self) -> Arc<CountersAtVote> {
         let mut votes = self.0.lock();
         votes.counters = votes.requests.iter().map(|_| OnceLock::new()).collect();

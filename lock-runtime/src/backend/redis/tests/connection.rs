@@ -1,4 +1,4 @@
-//! When a connection counts as dead.
+//! Tests that a slow connection is not mistaken for a dead one.
 
 use redis::cmd;
 use tokio::time::{Duration, timeout};

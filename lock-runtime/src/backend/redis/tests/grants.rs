@@ -1,4 +1,4 @@
-//! How waiting claims get the lock, and learn of it.
+//! Tests of how waiting claims are granted the lock and notified.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,7 +31,7 @@ async fn waiting_processes_get_lock_in_arrival_order() {
 }
 
 #[tokio::test]
-async fn grant_has_grant_ttl_until_next_acquire() {
+async fn grant_by_release_has_short_ttl_until_reacquired() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;

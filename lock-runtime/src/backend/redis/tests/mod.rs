@@ -91,7 +91,6 @@ impl Process {
             .unwrap()
     }
 
-    /// Waits for the message to send another acquire.
     async fn notified(&mut self) {
         timeout(TIMEOUT, self.subscription.notified())
             .await

@@ -1,4 +1,4 @@
-//! When wait queue entries expire, and what they leave on the server.
+//! Tests of how wait queue entries expire and are cleaned up.
 
 use super::*;
 use crate::backend::Release;
@@ -190,7 +190,7 @@ async fn foreign_value_at_queue_key_is_ignored() {
 }
 
 #[tokio::test]
-async fn lock_key_of_wrong_type_fails_waiters_too() {
+async fn waiting_acquire_fails_on_key_of_wrong_type() {
     let server = Server::start();
     let process = Process::new(&server).await;
     server.run::<()>(&["RPUSH", NAME, "x"]);

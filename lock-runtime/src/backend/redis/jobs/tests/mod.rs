@@ -115,7 +115,7 @@ async fn number_of_keys_does_not_grow_with_jobs() {
 }
 
 #[tokio::test]
-async fn long_absent_worker_still_checks_unsupported_jobs() {
+async fn unsupported_job_expires_when_idle_worker_returns() {
     let (store, server) = calls();
     let lease = enqueue_and_lease(&*store, "a").await;
     let (cause, error) = ("unreadable".to_owned(), "no idea".to_owned());
@@ -182,7 +182,7 @@ async fn repeated_result_gets_same_reply() {
 }
 
 #[tokio::test]
-async fn late_lease_request_gets_no_other_job() {
+async fn token_of_ended_lease_cannot_lease_another_job() {
     let (store, _server) = calls();
     for result in [JobResult::Done, again(LONG), JobResult::HandedBack] {
         let lease = enqueue_and_lease(&*store, "a").await;
@@ -442,7 +442,7 @@ async fn large_queue_is_repaired_in_steps_despite_further_evictions() {
 }
 
 #[tokio::test]
-async fn evicted_jobs_are_retried_in_order_without_dead_index() {
+async fn evicted_jobs_keep_order_after_dead_set_is_evicted() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("jobs")]), 1);
@@ -470,11 +470,11 @@ async fn concurrent_requests_wait_for_single_repairing_client() {
     let began = std::time::Instant::now();
     assert!(is_repair_step(&server));
     let other = repair_status(&server, &script_call(&REPAIR).arg("other"));
-    // On a busy machine, the takeover timeout may elapse.
+    // On a slow machine, `TAKEOVER` (1 s) may already have passed, so `other` may take over.
     assert!(other == Some(RepairStatus::Busy) || began.elapsed() > Duration::from_millis(990));
 
-    // The test client runs no more steps, so the store takes over, even without permission for
-    // UNLINK.
+    // This test stops repairing, so the store must take over. Deny UNLINK to cover the fallback to
+    // DEL.
     server.run::<()>(&["ACL", "SETUSER", "default", "-unlink"]);
     let crowd = (0..200).map(|_| store.has_unfinished("long", LONG));
     let replies = futures_util::future::try_join_all(crowd).await.unwrap();
@@ -506,7 +506,7 @@ async fn repair_task_does_not_keep_manager_runtime_alive() {
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
     second.releases().start(&background);
     let store = job_store(Arc::new(second), "shop:");
-    // The test remains the repairing client but never finishes, because each size change restarts
+    // Keep the repair running forever: each added entry changes the queue's size, which restarts
     // the repair.
     let repair_until = async |is_over: &dyn Fn() -> bool| {
         while !is_over() {

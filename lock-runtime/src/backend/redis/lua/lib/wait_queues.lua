@@ -22,7 +22,8 @@ local RESERVED = '\t-next'
 local GAP = 'gap'
 
 local time
--- Returns the server's time in ms and in microseconds. A lock without waiters does not need it.
+-- Returns the server's time in ms and in microseconds. TIME is called lazily, because an
+-- uncontended exclusive lock does not need it.
 local function now()
   time = time or redis.call('TIME')
   return time[1] * 1000 + math.floor(time[2] / 1000), time[1] * 1000000 + time[2]
@@ -77,7 +78,8 @@ local function is_holder(lock, claim)
   return lock.value and token_of(lock.value) == claim.token
 end
 
--- Readers can hold a lock together, and so can the callers of a semaphore.
+-- Returns true if claims with these modes can hold a lock together: both are shared, or both are
+-- semaphores.
 local function is_compatible(one, other)
   return one and other and (one == 'shared') == (other == 'shared')
 end
@@ -86,8 +88,8 @@ local function capacity(mode)
   return tonumber(mode) or mode and math.huge or 1
 end
 
--- The rule for all grants: the claim fits together with the holders and with all older entries, and
--- those entries still fit once it is counted.
+-- Returns true if the claim may be granted: the claim, the holders and all older waiters could hold
+-- the lock at the same time.
 local function fits(lock, claim)
   if lock.value and not is_compatible(claim.mode, lock.mode) then
     return false
@@ -125,9 +127,10 @@ local function leave(lock, claim)
 end
 
 -- Adds or replaces the claim's entry. `waiter` is {ttl of the entry, ttl of a grant, fencing
--- tokens, calls, request number, channel}. Returns true unless the server has refused that.
+-- tokens, calls, request number, channel}. Returns true on success.
 local function join(lock, claim, waiter)
-  -- An entry that cannot be removed would get the lock again and again.
+  -- Do not join without permission for ZREM. The entry could never be removed, and would be granted
+  -- the lock again and again.
   if not lock.has_queue or not leave(lock, claim) and has_failed(redis.pcall('ZREM', lock.queue, '')) then
     return
   end
@@ -167,10 +170,11 @@ local function notify_front(lock)
   end
 end
 
--- Passes a lock that has no holder to its first entry: grants it, or else reserves it. Returns
--- false if the lock stays free.
+-- Grants a free lock to its first waiter, or reserves it for that waiter if it cannot be granted
+-- directly. Returns false if the lock stays free.
 local function pass_on(lock)
-  -- A server that is out of memory accepts the writes below only after this one.
+  -- Run DEL first: a server that is out of memory accepts other writes only after a script's first
+  -- write.
   redis.call('DEL', lock.name)
   local first = lock.entries[1]
   if not first or first.value == GAP then
@@ -187,7 +191,8 @@ local function pass_on(lock)
   return true
 end
 
--- Call this after a holder or an entry has left. Returns true if the lock was passed on.
+-- Passes a free lock on, and notifies the waiters that can have it. Call this after a holder or a
+-- waiter has left. Returns true if the lock was passed on.
 local function settle(lock)
   local is_passed_on = not lock.value and pass_on(lock)
   notify_front(lock)
