@@ -21,8 +21,9 @@ pub use crate::once::record::CachedResult;
 /// The prefix of the keys under which this library stores its own data.
 pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;
 
-/// Connects a manager that acquires no locks, so it needs fewer permissions and does not wait for a
-/// restarted Redlock server. A holder whose lock it releases logs `user` and this host's name.
+/// Connects a manager for an operator. It acquires no locks, so it needs fewer permissions and does
+/// not wait for a restarted Redlock server. Its owner label is `user@host`, which a holder logs
+/// after a forced release.
 pub async fn connect(mut builder: LockManagerBuilder, user: &str) -> Result<LockManager, LockError> {
     builder.settings.is_operator = true;
     builder.owner(format!("{user}@{}", host())).connect().await
@@ -47,7 +48,7 @@ impl Namespaces {
         self.all.search(wanted).map_err(unavailable).boxed()
     }
 
-    /// Returns the holders of those `names` in `namespace` that are held.
+    /// Returns the holders of the locks `names` in `namespace`. Free locks are left out.
     pub async fn holders(&self, namespace: &str, names: &[String]) -> Result<Vec<Holder>, LockError> {
         let held = self.all.read(namespace, names).await.map_err(unavailable)?;
         let holders = held.into_iter().map(|held| {
@@ -73,7 +74,7 @@ pub fn open_tie(holder: &Holder) -> Option<&OpenTie> {
     holder.open_tie()
 }
 
-/// Returns the options that make the holder keep its lock for long on purpose.
+/// Returns the holder's options that explain a long hold, such as `hold_at_least`.
 pub fn long_hold(holder: &Holder) -> LongHold {
     holder.long_hold()
 }
@@ -100,7 +101,7 @@ pub async fn cached_result(locks: &LockManager, key: Key) -> Result<Option<Cache
 
 /// The last successful run of a periodic job.
 pub struct LastSuccess {
-    /// The tick that it ran for, in Unix milliseconds.
+    /// The tick at which the run was due, in Unix milliseconds.
     pub tick_ms: u64,
     /// When it finished, in Unix milliseconds.
     pub finished_ms: u64,
@@ -139,8 +140,7 @@ pub async fn announce(queue: &Queue, change: &str) -> Result<(), LockError> {
     announced.await
 }
 
-/// Returns the first `limit` unfinished jobs for `key` in the order in which they will run, and the
-/// number of all of them.
+/// Returns the first `limit` unfinished jobs for `key` in execution order, and the total count.
 pub async fn unfinished_jobs(queue: &Queue, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
     let key = key.to_owned();
     let page = queue.request(move |store, timeout| store.list_group(key.clone(), limit, timeout));

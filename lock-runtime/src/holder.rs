@@ -58,8 +58,8 @@ pub struct OpenTie {
     /// The pid of the PostgreSQL process that runs the transaction. `None` after
     /// `PREPARE TRANSACTION`, or if the server cannot identify the process.
     pub pid: Option<u32>,
-    /// The lock value of the transaction's lease. With several holders, this may differ from
-    /// that of the oldest.
+    /// The lock value of the lease that the transaction is tied to. For a shared lock, that lease
+    /// need not be the oldest holder.
     pub(crate) value: String,
     /// The time since the lease ended.
     pub overdue: Duration,
@@ -157,8 +157,8 @@ pub struct WaitingProcess {
 /// tell such a lock from a stuck one.
 ///
 /// The lock's value stores them after the function name: `shop::project [leader ttl_ms=30000]`.
-/// They cannot have a tab-separated field of their own, because the Redis scripts take an extra
-/// field for the mode of a shared lock.
+/// They cannot have their own tab-separated field, because the Redis scripts would read it as the
+/// mode of a shared lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LongHold {
     /// True for `lead` and `campaign`.
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_value_has_no_labels() {
+    fn lock_of_other_library_has_no_owner_or_function() {
         for value in ["theirs", "", "{\"password\": \"a b\"}"] {
             let holder = holder(value);
             assert_eq!((holder.token(), holder.owner(), holder.function()), (value, "", ""));

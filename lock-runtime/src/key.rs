@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn only_colliding_segment_lists_make_invalid_empty_key() {
+    fn no_segments_or_one_empty_segment_make_invalid_key() {
         let none: [&str; 0] = [];
         assert_eq!(Key::from_segments(none), Key::from_segments([""]));
         assert!(Key::from_segments(none).check().is_err());

@@ -1,4 +1,4 @@
-//! Validates keys. This is apart from `key`, because a `LockError` contains a `Key`.
+//! Validates keys. This is separate from `key` to avoid an import cycle with `error`.
 
 use crate::error::LockError;
 use crate::key::{Key, Keys, RESERVED_PREFIX};

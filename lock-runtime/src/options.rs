@@ -42,7 +42,7 @@ pub(crate) enum OnConflict {
 }
 
 impl OnConflict {
-    /// Returns the label `outcome` of an acquire that ends in a conflict.
+    /// Returns the value of the metric label `outcome` for an acquire that ends in a conflict.
     pub(crate) const fn metric_label(self) -> &'static str {
         match self {
             Self::Fail | Self::Retry => "conflict",
@@ -63,8 +63,8 @@ pub(crate) enum OnLost {
 pub(crate) enum StoppedBy {
     /// The caller drops the call. This is usually an accident, so a warning is logged.
     Caller,
-    /// This library, which cancels the bodies of leaders, periodic jobs and queued jobs on purpose.
-    /// No warning is logged.
+    /// This library cancels the bodies of leaders, periodic jobs and queued jobs on purpose, so no
+    /// warning is logged.
     Library,
 }
 
@@ -73,7 +73,7 @@ pub(crate) enum StoppedBy {
 pub(crate) enum LockMode {
     /// No other call may hold the lock at the same time.
     Exclusive,
-    /// All other calls with this mode.
+    /// A read lock: any number of calls with this mode may hold the lock together.
     Shared,
     /// A semaphore: up to this many calls hold the lock at once.
     Permits(u32),
@@ -258,7 +258,6 @@ impl CallOptions {
         Ok(self)
     }
 
-    /// Makes the call wait without a limit, whatever its conflict policy was.
     pub(crate) const fn waiting_forever(mut self) -> Self {
         self.on_conflict = OnConflict::Retry;
         self.wait_forever()
@@ -334,7 +333,7 @@ pub(crate) struct ResolvedOptions {
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
     pub(crate) caller: Caller,
-    /// True if the call has `once`, so a cached result ends it.
+    /// True if the call has `once`, so it accepts a cached result instead of the lock.
     pub(crate) accepts_result: bool,
 }
 
@@ -461,7 +460,8 @@ impl ResolvedOptions {
                 max_hold: options.max_hold,
                 hold_at_least: options.hold_at_least,
                 is_leader: options.is_leader,
-                // Other processes do not wait for the lock of a call that does not wait itself.
+                // If this call does not wait for the lock, other callers probably do not either.
+                // They would get a conflict if this call returned before its release was applied.
                 may_return_early: wait.holder.is_some()
                     && options.hold_at_least.is_none()
                     && options.stopped_by == StoppedBy::Caller,
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn set_options_are_unchanged() {
+    fn explicit_options_override_defaults() {
         let options = CallOptions::retry()
             .ttl(SECOND * 2)
             .wait(SECOND * 3)

@@ -45,7 +45,7 @@ pub struct LockRequest {
     pub(crate) manager: LockManager,
     pub(crate) keys: Keys,
     pub(crate) options: CallOptions,
-    /// Only periodic jobs take it.
+    /// The option `attempts`, which only periodic jobs accept.
     pub(crate) attempts: Option<u32>,
     #[cfg(feature = "once")]
     pub(crate) fingerprint: Option<Fingerprint>,
@@ -71,9 +71,9 @@ impl LockManager {
     /// Creates a request for several locks. It gets all of them, or none.
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
-    /// ignored. A waiting request holds none of the locks. So that it does not starve, it may keep
-    /// later requests from a free key for a limited time. With Redlock or a
-    /// [`LockStore`](crate::store::LockStore), all keys must be free at once.
+    /// ignored. A waiting request holds none of the locks, but may reserve a free key for a limited
+    /// time so that it does not starve. With Redlock or a [`LockStore`](crate::store::LockStore),
+    /// all keys must be free at once.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -319,8 +319,8 @@ impl LockRequest {
     /// checks the number of holders against its own `permits`, so the limit may differ between
     /// application versions.
     ///
-    /// Cannot be combined with [`shared`](Self::shared). With Redlock or a
-    /// [`LockStore`](crate::store::LockStore) only 1 is supported, and makes a plain lock.
+    /// Cannot be combined with [`shared`](Self::shared). Redlock and a
+    /// [`LockStore`](crate::store::LockStore) support only `permits(1)`, which is an exclusive lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::LockError;
 
-/// What a client may know about an error.
+/// The category of an error, which is all that a client gets to see.
 #[derive(Clone, Copy)]
 enum Kind {
     Conflict,
@@ -55,8 +55,7 @@ impl LockError {
     /// ```
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
-        // Nobody knows when a holder will finish or a server return. This is the header's smallest
-        // delay.
+        // The right delay is unknown, so use the smallest non-zero value that the header allows.
         matches!(self.kind(), Kind::Conflict | Kind::Unavailable).then_some(Duration::from_secs(1))
     }
 
@@ -73,7 +72,7 @@ impl LockError {
         }
     }
 
-    /// Returns a text for the client that names no key and no holder, and logs an internal error.
+    /// Returns a message for the client that reveals no key or holder. Logs the error if it is internal.
     #[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
     fn report(&self) -> &'static str {
         match self.kind() {

@@ -1,4 +1,4 @@
-//! One call on its way to a lease: the steps of the loop in [`Acquirer::acquire`].
+//! The state of one acquire call, and the steps of the loop in [`Acquirer::acquire`].
 
 use std::future::pending;
 use std::sync::Arc;
@@ -28,17 +28,18 @@ use crate::lease::release;
 use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
-/// How long a call that does not wait retries failed requests. It must return within 5 s.
+/// How long a non-waiting call retries failed requests. Such a call must return within 5 s.
 const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
-/// The longest time between the requests of a waiter that has a position on the server.
+/// The longest poll interval of a waiter that is in the server's wait queue.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the server keeps a position, or a lock that a release grants, for a waiter that it does
-/// not hear from. That waiter may have died.
+/// How long the server keeps a waiter's queue position after its last poll. The time is short,
+/// because the waiter may have died. It also limits the first ttl of a lock that a release grants.
 const POSITION_TTL: Duration = Duration::from_millis(1_500);
-/// A waiter that times out reports its queue's last refusal, if that is no older than this.
+/// A waiter that times out reuses its queue's last refusal as its error, up to this age.
 const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
-/// A cached result of up to this many bytes comes with each reply. A larger one is fetched once.
+/// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
+/// one fetch of a larger result.
 const SMALL_RESULT_LEN: usize = 4_096;
 
 pub(super) enum Reply {
@@ -60,22 +61,22 @@ pub(super) struct Call<'a> {
     started: BootInstant,
     /// When the call stops waiting for a holder.
     deadline: BootInstant,
-    /// When the call sends its next request, unless it waits behind another call.
+    /// When the call sends its next request, if it is the one that polls the server.
     next_request: BootInstant,
     polls: JitteredBackoff,
-    /// `Some` if the last request was that of a first waiter.
+    /// `Some` if the call was first in its local queue when it sent its last request.
     position: Option<Box<Position>>,
     contended: ContendedKeys,
-    /// The releases of the call's keys that were under way when it began.
+    /// This manager's releases of the same keys that were in flight when the call began.
     earlier_releases: Vec<CancellationToken>,
-    /// When the first of the requests that have failed in a row was sent.
+    /// When the current series of failed requests began.
     failing_since: Option<BootInstant>,
     failures: JitteredBackoff,
     outage: FailingAcquire,
     was_refused: bool,
 }
 
-/// The last request of a first waiter, and the messages that follow it.
+/// The last request for a position in the server's wait queue, and the subscription to its notifications.
 struct Position {
     claim: Claim,
     request: QueueRequest,
@@ -114,7 +115,7 @@ impl<'a> Call<'a> {
         Ok(call)
     }
 
-    /// Makes the call the youngest of all, with a new claim.
+    /// Registers the call as the newest waiter, with a new claim.
     fn arrive(&mut self, now: BootInstant) -> Result<(), LockError> {
         let context = self.acquirer.context();
         let waiter = Box::new(Waiter {
@@ -138,8 +139,8 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Waits until the call should send a request. Returns a grant if it gets the lock without one,
-    /// by a hand-off or by a message.
+    /// Waits until the call should send a request. Returns a grant instead if a hand-off or a
+    /// notification delivers the lock first.
     pub(super) async fn wait_until_due(&mut self) -> Result<Option<Box<Grant>>, LockError> {
         loop {
             let (now, id) = (self.now(), self.id);
@@ -155,7 +156,8 @@ impl<'a> Call<'a> {
             }
             let mut due = self.next_request;
             match &last_reply {
-                // The call's own record leaves out the time for which it was not polled.
+                // Use the later start of the outage. The call's own `failing_since` excludes the
+                // time during which its future was not polled.
                 Some(LastReply::Failing { since }) => {
                     self.failing_since = Some(self.failing_since.unwrap_or(self.started).max(*since));
                 }
@@ -189,14 +191,14 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Returns when a waiter that is not the first looks for an outage, because nobody tells it.
+    /// Returns when a waiter that does not poll sends a request of its own, to detect an outage.
     fn next_look(&self, last_reply: Option<&LastReply>, now: BootInstant) -> BootInstant {
         let limit = self.options.wait.outage;
         if self.failing_since.is_some() || limit == Duration::MAX {
             return self.backend_deadline(now, limit).max(self.next_request);
         }
-        // The first waiter may have a longer limit, or be cancelled before its request fails. So
-        // this call sends a request of its own if the polls go unanswered.
+        // This call cannot rely on the first waiter to detect an outage: that waiter may have a
+        // longer timeout, or be cancelled. So send a request if the next reply is overdue.
         let heard = match last_reply {
             Some(LastReply::Refused(_, timing)) => timing.replied,
             Some(LastReply::Granted { quiet_until }) => *quiet_until,
@@ -230,7 +232,7 @@ impl<'a> Call<'a> {
         self.acquirer.background().timeout_at(due, event).await.ok()?
     }
 
-    /// Returns the grant in `notification` if it is usable. Otherwise the call sends a request.
+    /// Returns the grant in `notification`, or `None` if there is no usable grant.
     fn read_notification(&mut self, notification: Notification) -> Option<Box<Grant>> {
         if self.options.mode == LockMode::Shared {
             self.acquirer.queues.with(|queues| queues.wake_all(self.id));
@@ -239,7 +241,8 @@ impl<'a> Call<'a> {
             return None;
         };
         let (sent, replied, request) = (position.sent, self.now(), position.request);
-        // The grant came after the request with that number, and its first renewal needs time.
+        // The grant's ttl is counted from the last request, so the grant must belong to that
+        // request. Half of the ttl must also be left, to allow for the first renewal.
         (request_number == request.request_number && replied < sent.plus(request.grant_ttl / 2)).then(|| {
             let fences = Fences {
                 first: fence,
@@ -269,8 +272,8 @@ impl<'a> Call<'a> {
         (timing.sent >= self.started && age <= MAX_REFUSAL_AGE).then(|| self.conflict(Some(holder)))
     }
 
-    /// Sends a request. That of a first waiter also asks for a position, unless the lock is
-    /// probably free.
+    /// Sends one acquire request. The first waiter of a local queue also asks for a position in the
+    /// server's queue, unless the lock is probably free.
     pub(super) async fn request(&mut self) -> Result<Reply, LockError> {
         let (acquirer, id, sent) = (self.acquirer, self.id, self.now());
         self.earlier_releases.retain(|release| !release.is_cancelled());
@@ -339,12 +342,14 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Builds the request of a first waiter whose queue has this many `calls`.
+    /// Builds the request for a position on the server. `calls` is the length of the local queue.
     fn next_position(&mut self, claim: &Claim, calls: u64, now: BootInstant) -> Box<Position> {
         let (context, lease) = (self.acquirer.context(), &self.options.lease);
-        // In whole seconds, because PostgreSQL writes a waiter's row only if something has changed.
+        // Round to whole seconds to keep the value stable: PostgreSQL rewrites the waiter's row
+        // whenever the value changes.
         let position_ttl = POSITION_TTL + Duration::from_secs((self.latency() * 2).as_secs());
-        // A call with `once` must get its lock from a request that has found no result.
+        // A release must not grant the lock directly to a call with `once`, because that would skip
+        // the check for a cached result.
         let is_plain = claim.is_plain() && !self.options.accepts_result;
         let request = QueueRequest {
             request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
@@ -374,8 +379,8 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Returns how long to wait for a reply. A long wait is split into requests that get longer, so
-    /// that an outage is logged and a very slow server is still heard.
+    /// Returns how long to wait for a reply. The timeout starts short, so that an outage is logged
+    /// early. It grows while requests fail, so that a very slow server can still reply.
     fn reply_timeout(&self, now: BootInstant) -> Duration {
         let failing_for = self.failing_since.map_or(Duration::ZERO, |since| now.since(since));
         let limit = self
@@ -386,13 +391,13 @@ impl<'a> Call<'a> {
         (self.backend_deadline(now, limit).since(now) + REPLY_GRACE).min(REPLY_TIMEOUT + failing_for)
     }
 
-    /// Returns how long a request to a healthy server may take. It can need several round trips.
+    /// Returns how long a healthy server may take to reply, allowing for several round trips.
     fn reply_grace(&self) -> Duration {
         REPLY_GRACE.max(self.latency() * 4)
     }
 
-    /// Returns when the call gives up if no request succeeds from `now` on. `limit` is the longest
-    /// time for which requests may fail.
+    /// Returns when the call gives up if all further requests fail. `limit` caps the duration of
+    /// the outage.
     fn backend_deadline(&self, now: BootInstant, limit: Duration) -> BootInstant {
         let wait = self.options.wait;
         let patience = wait.backend.unwrap_or(RETRY_PERIOD).min(limit);
@@ -400,12 +405,13 @@ impl<'a> Call<'a> {
         wait.holder.map_or(deadline, |_| deadline.min(self.deadline))
     }
 
-    /// Turns a grant into a lease. Returns `None` if too little of it is left, so that the call
-    /// must ask again.
+    /// Turns a grant into a lease. Returns `None` if half of the grant's ttl has already passed.
+    /// The call must then request the lock again.
     pub(super) fn start_lease(&mut self, Grant { mut lease, room }: Grant) -> Result<Option<LeaseHandle>, LockError> {
         let (now, id, granted_at) = (self.now(), self.id, lease.granted_at);
         if lease.deadline.since(now) <= lease.deadline.since(granted_at) / 2 {
-            // At its old position, a caller that is always late would starve the others.
+            // Move to the back of the queue. Otherwise a caller that always misses its grant would
+            // starve the other waiters.
             self.leave();
             (self.cancelled, self.position, self.contended) = Default::default();
             self.arrive(now)?;
@@ -415,8 +421,8 @@ impl<'a> Call<'a> {
             };
             return self.back_off(self.late_grant(), timing, Duration::MAX).map(|()| None);
         }
-        // While the next waiter is quiet, a hand-off leaves no position behind, and no poll is in
-        // flight when the lock is released.
+        // The next waiter sends no request until `quiet_until`. A hand-off or release before then
+        // is cheaper, because that waiter has no position on the server and no poll in flight.
         let quiet_until = match (&lease.hand_offs, self.options.mode) {
             (Some(budget), _) => budget.until,
             (None, LockMode::Exclusive) => granted_at.plus(HAND_OFF_PERIOD),
@@ -432,7 +438,7 @@ impl<'a> Call<'a> {
         handle.map(Some).ok_or_else(|| self.shut_down())
     }
 
-    /// Joins the queue of a key that has refused the call, or returns the conflict.
+    /// Handles a refusal: joins the queue of the held key, or returns a conflict if the wait is over.
     pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
         let (id, queue_key, latency) = (self.id, self.queue_key(), timing.replied.since(timing.sent));
         (self.failing_since, self.was_refused) = (None, true);
@@ -460,7 +466,8 @@ impl<'a> Call<'a> {
         }
         self.next_request = timing.replied;
         if timing.replied >= self.deadline {
-            // A lock that this manager had already given up is no conflict.
+            // The refusal may come from a lock that this manager is still releasing. In that case,
+            // wait for the release and try again.
             let releases = std::mem::take(&mut self.earlier_releases);
             if releases.is_empty() {
                 return Err(self.conflict(Some(holder)));
@@ -479,12 +486,14 @@ impl<'a> Call<'a> {
     fn poll_delay(&mut self, holder: &StoredLock, latency: Duration, has_position: bool) -> Duration {
         let mut delay = self.polls.next();
         if has_position {
-            // The server notifies this waiter, which cannot react while a poll is in flight.
+            // Poll less often. The server notifies this waiter anyway, and a poll in flight delays
+            // the reaction to a notification.
             delay = delay
                 .max(self.options.backoff.1.min(latency * 4))
                 .min(MAX_POLL_INTERVAL);
         }
-        // Servers round the remaining ttl down. Only a refusal logs the warning about a tie.
+        // Poll again when the holder's ttl ends, plus 1 ms because servers round it down. Also poll
+        // when the warning about an open tie is due, because only a refusal logs it.
         let expiry = holder.remaining.map(|left| left + Duration::from_millis(1));
         let warning = holder.tie.as_ref().and_then(|tie| tie.grace_left());
         expiry.into_iter().chain(warning).fold(delay, Duration::min)
@@ -493,14 +502,15 @@ impl<'a> Call<'a> {
     /// Schedules the next request after a failure, or returns the error.
     pub(super) fn retry_or_give_up(&mut self, failure: BackendError, timing: Timing) -> Result<(), LockError> {
         let (id, since) = (self.id, self.failing_since.unwrap_or(timing.sent));
-        // A split vote is no outage. A final error lets every waiter find its own.
+        // A Redlock split vote is not an outage, because the servers have replied.
         let is_split = failure.kind == BackendErrorKind::Split;
+        // After a permanent error, wake all waiters, so that each gets the error from its own request.
         let room = if failure.kind.is_final() { usize::MAX } else { 0 };
         self.with(|queues| {
             if !is_split {
                 queues.record(id, LastReply::Failing { since }, room);
             }
-            // The failure may concern another key than that of the queue.
+            // Leave the queue, because the failure may be about another of the call's keys.
             if self.keys.are_several() {
                 queues.move_to(id, None);
             }
@@ -508,7 +518,8 @@ impl<'a> Call<'a> {
         })?;
         self.position = None;
         self.end_request(false)?;
-        // Unless the lock was held during the wait, all competitors could report a conflict.
+        // Report a split vote as a conflict only if the call has seen a holder. Otherwise all
+        // competing calls could report a conflict although none of them got the lock.
         if is_split && self.was_refused && timing.replied >= self.deadline {
             return Err(self.conflict(None));
         }
@@ -528,7 +539,7 @@ impl<'a> Call<'a> {
     fn back_off(&mut self, failure: BackendError, timing: Timing, limit: Duration) -> Result<(), LockError> {
         let since = *self.failing_since.get_or_insert(timing.sent);
         let give_up_at = self.backend_deadline(timing.sent, limit);
-        // These failures take long, so only a call that waits for the backend tries again.
+        // These failures are slow or add load, so only a call that waits for the backend retries them.
         let is_slow = matches!(
             failure.kind,
             BackendErrorKind::Unconfirmed | BackendErrorKind::Overloaded
@@ -537,13 +548,13 @@ impl<'a> Call<'a> {
             return Err(failure.into_lock_error(self.keys.first()));
         }
         self.next_request = timing.replied.plus(self.failures.next()).min(give_up_at);
-        // The time until this call was polled is no part of the outage.
+        // Do not count the delay between the reply and this poll as part of the outage.
         self.failing_since = Some(since.plus(self.now().since(timing.replied)));
         Ok(())
     }
 
     /// Ends a request that was not granted. Unless the call keeps its position, it gets a new
-    /// claim: the release of the old one may arrive late, and must not end a later lease.
+    /// claim, so that a late release of the old claim cannot end the call's future lease.
     fn end_request(&mut self, keeps_position: bool) -> Result<(), LockError> {
         let acquirer = self.acquirer;
         let new = (!keeps_position).then(|| acquirer.context().new_claim(self.keys.clone(), self.options));
@@ -588,7 +599,7 @@ impl<'a> Call<'a> {
     }
 
     fn conflict(&self, holder: Option<StoredLock>) -> LockError {
-        // A call that does not wait has only spent a round trip, which is not reported as a wait.
+        // A call that does not wait reports a wait of zero, not the duration of its request.
         let waited = self.options.wait.holder.map(|_| self.now().since(self.started));
         LockError::held_by(self.keys, waited.unwrap_or_default(), holder)
     }

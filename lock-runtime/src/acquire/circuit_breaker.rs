@@ -15,14 +15,14 @@ use crate::options::Caller;
 use crate::sync::Mutex;
 
 const OPENS_AFTER: Duration = Duration::from_secs(5);
-/// Probes start before the breaker opens, because the calls may all have needed one dead node.
+/// Probes start before the breaker opens, to check that the whole backend is down and not just one node.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
-/// How many probes are sent together at first. Each has a random key, so with one dead node of
-/// three, they all fail only once in 500,000 times.
+/// The size of the first batch of probes. Each probe has a random key. If one of three nodes is
+/// dead, the chance that all probes fail is 1 in 500,000.
 const FIRST_PROBES: usize = 12;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
-/// After this long without calls, nobody knows whether the outage goes on.
+/// The breaker resets after this long without calls, because the outage may have ended.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(Default)]
@@ -38,7 +38,6 @@ struct Outage {
 }
 
 impl Outage {
-    /// Returns how many probes to send now.
     fn probes_due(&mut self, now: BootInstant) -> usize {
         let count = match self.last_probe {
             None if now.since(self.since) >= PROBES_AFTER => FIRST_PROBES,
@@ -127,7 +126,8 @@ impl Acquirer {
     }
 }
 
-/// Other failures do not count, because they come at once or affect only one key.
+/// Returns true if the failure counts towards opening the breaker. Other failures return quickly or
+/// affect only one key.
 fn is_outage(failure: &BackendError) -> bool {
     matches!(
         failure.kind,

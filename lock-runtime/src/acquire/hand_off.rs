@@ -1,7 +1,7 @@
-//! What the end of a lease does for the waiters of this process.
+//! Passes a lock to the waiters of this process when its lease ends.
 //!
-//! If it can, it *hands off* the lease: the next waiter gets the claim, the deadline and the next
-//! fencing token, and the server does not notice. Otherwise the release wakes the waiters.
+//! If possible, the lease is *handed off* without a request: the next waiter inherits the claim and
+//! the deadline, and gets the next fencing token. Otherwise the release wakes the waiters.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::options::LockMode;
 pub(super) const MAX_FENCES: u64 = 64;
 /// How long after its grant a lock may be handed off. The limit gives other processes their turn.
 pub(super) const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
-/// A lease is handed off only if it is valid for this long, or for a quarter of its ttl.
+/// A hand-off needs this much time left on the lease, or a quarter of the ttl if that is less.
 const MIN_REMAINING: Duration = Duration::from_millis(500);
 
 impl Waiters for WaitQueues {
@@ -34,8 +34,9 @@ impl Waiters for WaitQueues {
                 return false;
             };
             let options = next.options.lease;
-            // A renewal with a shorter ttl would end the lock before the deadline that the waiter
-            // inherits. Operators read `long_hold` from the lock's value, which does not change.
+            // The ttl must match, because a renewal with a shorter ttl would end the lock before
+            // the inherited deadline. `long_hold` must match, because a hand-off does not update
+            // the stored value that operators see.
             let suits = next.claim.is_plain()
                 && next.arrived <= budget.requested_at
                 && (options.ttl, &next.claim.value.long_hold) == (ttl, &lease.claim.value.long_hold)
@@ -64,7 +65,8 @@ impl Waiters for WaitQueues {
     fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor> {
         let exclusive = QueueName::exclusive(released.key().name().into());
         self.with(|queues| {
-            // Other queues have a request due, or must not skip their backoff after a failure.
+            // Skip queues that have no reply yet, because they are about to send a request. Skip
+            // failing queues too, so that they keep their backoff.
             let is_waiting =
                 |queue: &&Queue| matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..));
             let mut woken = Vec::new();

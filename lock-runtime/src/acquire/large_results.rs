@@ -11,15 +11,15 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
 use crate::sync::Mutex;
 
-/// Locked by the one request for a key that accepts a result of any size. Holds the last result
-/// that such a request got, and when it was sent.
+/// The last large result of a key, and when its request was sent. A request locks this mutex while
+/// it fetches the result, so that only one fetch runs at a time.
 type Fetch = tokio::sync::Mutex<Option<(BootInstant, Arc<str>)>>;
 
-/// The fetches of the keys that have a request in flight, each with the number of its requests.
+/// Maps each key with requests in flight to its [`Fetch`] and the number of those requests.
 #[derive(Default)]
 pub(super) struct LargeResults(pub(super) Mutex<BTreeMap<String, (Arc<Fetch>, usize)>>);
 
-/// One request's share in the fetch of a key.
+/// One request's counted reference to the [`Fetch`] of its key.
 struct Share<'a> {
     results: &'a LargeResults,
     name: &'a str,
@@ -47,7 +47,8 @@ impl Drop for Share<'_> {
 }
 
 impl Acquirer {
-    /// Sends the request of a call with `once`. Never returns `Cached(None)`.
+    /// Sends the request of a call with `once`, and fetches the cached result whatever its size.
+    /// Never returns `Cached(None)`.
     pub(super) async fn acquire_or_share_result(&self, request: &Request) -> BackendResult<Acquired> {
         let (backend, claim, clock) = (&self.context().backend, &request.claim, self.clock());
         let Share { fetch, .. } = &self.large_results.share(claim.name());
@@ -60,7 +61,8 @@ impl Acquirer {
                 reply => return Ok(reply),
             },
         };
-        // A result that was requested before this call began may have been forgotten since.
+        // Reuse a result only if it was requested after this call began. `forget` may have deleted
+        // an older one.
         if let Some((_, record)) = last.as_ref().filter(|(sent, _)| *sent >= began) {
             return Ok(Acquired::Cached(Some(Arc::clone(record))));
         }

@@ -86,8 +86,8 @@ impl Acquirer {
         }
     }
 
-    /// Ends the calls that a shutdown no longer allows. Their claims are released here, because
-    /// the calls may never be polled again.
+    /// Ends the calls that a shutdown rejects. Releases their claims too, because their futures may
+    /// never be polled again.
     pub(crate) fn end_closed_calls(&self) {
         let is_closed = |waiter: &Waiter| self.context().is_closed_to(waiter.options.caller);
         for waiter in self.queues.with(|queues| queues.remove_if(is_closed)) {
@@ -95,7 +95,7 @@ impl Acquirer {
         }
     }
 
-    /// Releases what the server stores for a call that has ended without a lease.
+    /// Releases the lock or queue position that the server may still store for an ended call.
     fn give_up(&self, waiter: &Waiter) {
         if waiter.is_stored {
             release::give_up(&self.active_leases, waiter.claim.clone(), waiter.options.lease.ttl);

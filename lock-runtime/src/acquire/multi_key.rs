@@ -1,7 +1,7 @@
 //! Acquires several locks for one claim: all or none.
 //!
-//! A waiting call holds no lock. It keeps its position on every key that has refused it, so that
-//! later calls cannot take these keys in turn forever.
+//! A waiting call holds no lock. It keeps its queue position on every key that has refused it, so
+//! that later calls cannot starve it.
 
 use std::time::Duration;
 
@@ -18,25 +18,25 @@ use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::lease::release;
 
-/// How long a call first keeps others from a free key, in addition to eight round trips.
+/// The first period for which a waiting call reserves a free key. Eight round trips are added.
 const FIRST_PERIOD: Duration = Duration::from_millis(400);
-/// A release that takes longer than this may have been sent twice, and one copy may still be on its
-/// way. The threshold is raised for a slow server.
+/// A release that takes longer than this may have been sent twice, so a duplicate may still be in
+/// flight. The threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
-/// How long a call holds some of its locks while it waits for the replies about the others. The
-/// limit is raised to twice the time that the first grant took.
+/// How long a call holds some of its locks while it waits for replies about the rest. On a slow
+/// server, the limit is twice the latency of the first grant.
 const MAX_PARTIAL_HOLD: Duration = Duration::from_millis(500);
 
 /// The keys that have refused a call.
 ///
-/// The holder of one of them may need another in a nested call. To end that deadlock, the call
-/// gives up its positions on free keys after a period. Each period is longer, so that one finally
-/// outlasts the holders.
+/// The call's position reserves such a key even after it becomes free. That can deadlock: the
+/// holder of another key may need the reserved key in a nested call. So reservations end after a
+/// period. The periods grow, so that the call eventually gets all its keys.
 #[derive(Default)]
 pub(super) struct ContendedKeys {
     /// Indices into the call's keys.
     pub(super) keys: Vec<usize>,
-    /// The arrival time that the first server gave the call.
+    /// The call's arrival time by the clock of the first server that refused it.
     pub(super) arrival: Option<u64>,
     period: Duration,
     /// When the current period ends. `None` until one of `keys` is free.
@@ -59,8 +59,8 @@ impl ContendedKeys {
         self.period_end.unwrap_or(BootInstant::NEVER)
     }
 
-    /// Returns false, once, when the period is over. Also before the first refusal: a release may
-    /// have given the call a position, which no period would end.
+    /// Returns true if the call may keep its positions on free keys. Returns false at the end of
+    /// each period, and before the first refusal, when no period would limit the reservation.
     pub(super) fn keeps_free_keys(&mut self, now: BootInstant) -> bool {
         if self.period_end.take_if(|end| now >= *end).is_some() {
             self.keys.clear();
@@ -71,7 +71,7 @@ impl ContendedKeys {
 
 type StepReply = (Claim, BackendResult<Acquired>);
 
-/// The steps of a claim that the server may have granted. Dropping this releases them.
+/// The lock groups (steps) that the server may have granted. Dropping this releases them.
 struct Taken<'a> {
     acquirer: &'a Acquirer,
     steps: Vec<Claim>,
@@ -127,11 +127,12 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         steps: Vec::new(),
         ttl,
     };
-    // A round is requested in parallel, and only if the one before was granted.
+    // The steps are requested in rounds. A round starts only if the previous one was granted.
     let mut round_ends = vec![steps.len()];
     let position = request.acquire.queue.filter(|_| context.capabilities.has_wait_queues);
     match position {
-        // Taking a lock that must be given back would cost the call its position there.
+        // First check that the contended keys are free, without locking them. Locking a key and
+        // releasing it again would lose the call's position in that key's queue.
         Some(queue) => {
             let look = AcquireRequest {
                 queue: Some(QueueRequest {
@@ -152,8 +153,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
                 return Ok(Acquired::Refused(refusal));
             }
         }
-        // Without positions, two claims could each get some of their keys, again and again. So all
-        // claims take their first key, and then their contended keys, in one order.
+        // Without wait queues, two calls could livelock, each getting only some of its keys. To
+        // avoid that, all calls lock their first key and their contended keys in the same order.
         None if acquirer.background().latency.get() * 4 <= request.timeout => {
             let ends = (1..steps.len()).filter(|end| *end == 1 || is_contended(&steps[end - 1]));
             round_ends.splice(..0, ends);
@@ -162,8 +163,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
     }
     let (mut replies, started) = (Vec::new(), acquirer.clock().now());
     for (done, end) in (0..).zip(round_ends) {
-        // The ttl counts from the first round. If this round and one more would end after a third
-        // of it, or after half of the timeout, request all remaining locks now.
+        // The ttl runs from the first round. If two more rounds would exceed a third of the ttl or
+        // half of the timeout, request all remaining locks now.
         let limit = (ttl / 3).min(request.timeout / 2);
         let is_late = done > 0 && acquirer.clock().now().since(started) / done * (done + 2) > limit;
         let end = if is_late { steps.len() } else { end };
@@ -196,7 +197,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
     if let Ok(Acquired::Granted { .. }) = outcome {
         taken.steps.clear();
     } else if !taken.release(&deadline).await && outcome.is_ok() && position.is_some() {
-        // After an error the call uses a new claim, which the late release cannot harm.
+        // The release may still arrive. Return an error, so that the call retries with a new claim,
+        // which the late release cannot affect.
         taken.steps = steps;
         return Err(BackendError::transient(
             "the call got only some of its locks and released them, but the server has not confirmed that release in time; check the server's load and the network",
@@ -205,8 +207,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
     outcome
 }
 
-/// Adds the replies of a round to `replies`. If one is overdue, the granted steps are released and
-/// count as failed, so that a server that hangs does not block the keys of the others.
+/// Adds the replies of a round to `replies`. If a reply is overdue, releases the granted steps and
+/// marks them as failed. That way, a hung server does not block keys on other servers.
 async fn collect_round(
     acquirer: &Acquirer,
     mut round: FuturesUnordered<impl Future<Output = StepReply>>,
@@ -277,7 +279,8 @@ async fn common_grant(
     })
 }
 
-/// Merges the refusals of steps into one for `claim`. A failure wins, above all a final one.
+/// Merges the refusals of all steps into one. If a step has failed, returns its error instead,
+/// preferring a permanent error.
 fn merge_refusals(claim: &Claim, mut replies: Vec<StepReply>) -> BackendResult<Refusal> {
     replies.sort_by_key(|(_, reply)| !reply.as_ref().is_err_and(|failure| failure.kind.is_final()));
     let mut merged = Refusal::default();

@@ -1,5 +1,5 @@
-//! Sends one acquire request. It runs on the background thread, so a caller that is not polled
-//! blocks no connection, and its timeouts count only the server's time.
+//! Sends one acquire request. The request runs on the background thread, so a caller that is not
+//! polled cannot block the connection or cause a timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::lease::release;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::LeaseOptions;
 
-/// A lock that the server granted with a short ttl is renewed after this delay at the latest. A
-/// body that finishes sooner needs no renewal.
+/// The latest first renewal of a lock that was granted with a shortened ttl. The delay saves the
+/// renewal if the body is quick.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct Request {
@@ -37,16 +37,16 @@ pub(super) struct Timing {
     pub(super) replied: BootInstant,
 }
 
-/// A lock that is held for a call, and becomes a lease when that call is polled.
+/// A lock that the server has granted to a call. It becomes a lease when the call is next polled.
 pub(super) struct Grant {
     pub(super) lease: NewLease,
-    /// How many more calls of the same mode fit in.
+    /// How many more calls of the same mode can hold the lock.
     pub(super) room: usize,
 }
 
 impl Grant {
-    /// `ttl` is the ttl that the server has set. It counts from the request, not from the reply
-    /// (Redis documentation; node-redlock#296).
+    /// Creates a grant for the `ttl` that the server has set. The ttl counts from the request, not
+    /// from the reply (Redis documentation; node-redlock#296).
     pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
         let (deadline, mut next_renewal) = (deadline(timing.sent, ttl), next_renewal(timing.sent, options));
         if ttl < options.ttl {
@@ -71,8 +71,8 @@ impl Grant {
 }
 
 impl Acquirer {
-    /// Returns the reply and the time of its arrival, or `None` if the call was ended meanwhile or
-    /// the background thread has stopped.
+    /// Sends the request, and returns the reply with its arrival time. Returns `None` if the call
+    /// has ended or the background thread has stopped.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
         let acquirer = Arc::clone(self);
         let task = async move {
@@ -100,7 +100,7 @@ impl Acquirer {
         backend.acquire(&request.claim, &request.acquire, request.timeout).await
     }
 
-    /// Records that the server now stores the claim, or releases it if its call has just ended.
+    /// Records whether the server now stores the claim. Releases the claim if the call has ended.
     fn record_stored(&self, request: Request, reply: &BackendResult<Acquired>) {
         let is_stored = match reply {
             Ok(Acquired::Granted { .. }) => true,

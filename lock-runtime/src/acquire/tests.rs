@@ -1,5 +1,4 @@
-//! Tests when and how long an acquire is retried, and what is released after it, on the test's own
-//! clock.
+//! Tests the retries and the cleanup of an acquire, with a paused clock.
 
 mod circuit_breaker;
 mod grants;
@@ -92,7 +91,7 @@ async fn fail_policy_retries_only_transient_failures_briefly() {
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(3_800));
     assert!(sent.len() < 30, "{sent:?}");
-    // The backend has waited for the replicas already.
+    // `Unconfirmed` is not retried, because the backend has already waited for its replicas.
     let unconfirmed = failed(BackendErrorKind::Unconfirmed, Applied::No);
     let (outcome, _, sent) = call(
         MockBackend::default().acquires([(AT_ONCE, unconfirmed)]),
@@ -208,7 +207,7 @@ async fn waiter_retries_when_holder_ttl_expires() {
     let (backend, manager) = backend.manager();
     let began = Instant::now();
     acquire(&manager, &waiting(LONG)).await.map(drop).unwrap();
-    // The second request joins the wait queue. Servers count whole milliseconds.
+    // The second request follows at once, to join the server's wait queue.
     assert_eq!(backend.acquired(began), [0, 0, 3_010, 3_110]);
 }
 
@@ -221,7 +220,7 @@ async fn wait_ends_on_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn grant_arriving_at_its_deadline_is_not_used() {
+async fn already_expired_grant_is_released_and_retried() {
     // 100 ms minus the clock drift is 97 ms.
     let options = CallOptions::fail().ttl(ms(100)).never_renew();
     let replies = |after| MockBackend::default().acquires([(ms(after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
@@ -239,9 +238,9 @@ async fn grant_arriving_at_its_deadline_is_not_used() {
     assert_eq!(handle.inner().fence.get(), 7);
 }
 
-/// A paused process or a blocked executor polls the call long after its grant.
+/// A paused process or a blocked executor can delay a call's poll until its grant has expired.
 #[tokio::test(start_paused = true)]
-async fn waiter_reacquires_lease_lost_before_poll() {
+async fn waiter_retries_if_grant_expires_before_it_is_polled() {
     let expires = waiting(LONG).ttl(ms(100)).never_renew();
     let cases = [
         ("expired", expires),
@@ -262,7 +261,7 @@ async fn waiter_reacquires_lease_lost_before_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_keeps_timeout_after_lease_lost_before_poll() {
+async fn expired_grant_does_not_extend_wait() {
     let replies = [granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
     let (options, began) = (waiting(ms(300)).ttl(ms(100)).never_renew(), Instant::now());
@@ -300,7 +299,7 @@ async fn waiter_polled_after_timeout_gets_last_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_that_missed_lease_queues_behind_local_waiters() {
+async fn waiter_with_expired_grant_requeues_behind_local_waiters() {
     let grant = |after, fence| (after, Ok(Acquired::granted(Fences::one(Fence::from(fence)))));
     let replies = [grant(AT_ONCE, 1), grant(ms(500), 2), grant(AT_ONCE, 3)];
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
@@ -313,7 +312,7 @@ async fn waiter_that_missed_lease_queues_behind_local_waiters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_that_missed_lease_queues_behind_other_processes() {
+async fn waiter_with_expired_grant_requeues_behind_other_processes() {
     let replies = [granted(), granted()].map(|reply| (AT_ONCE, Ok(reply)));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let options = waiting(LONG).ttl(ms(100)).never_renew();
@@ -327,7 +326,7 @@ async fn waiter_that_missed_lease_queues_behind_other_processes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_gets_no_lease_ended_by_shutdown() {
+async fn shutdown_releases_grant_of_unpolled_waiter() {
     let (backend, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
     let options = waiting(LONG);
     let mut call = pin!(acquire(&manager, &options));

@@ -25,7 +25,7 @@ pub(super) type CallId = u64;
 pub(super) struct QueueName {
     pub(super) lock: Arc<str>,
     pub(super) mode: LockMode,
-    /// Calls with `once` have their own queue, because a cached result serves only them.
+    /// Calls with `once` have a separate queue, because only they can use a cached result.
     pub(super) accepts_result: bool,
 }
 
@@ -38,7 +38,7 @@ impl QueueName {
         }
     }
 
-    /// Returns the name of a lock's queue of writers, which sorts before its other queues.
+    /// Returns the name of the lock's exclusive queue, which sorts before the lock's other queues.
     pub(super) fn exclusive(lock: Arc<str>) -> Self {
         Self {
             lock,
@@ -50,7 +50,7 @@ impl QueueName {
 
 pub(super) struct WaitQueues {
     queues: Mutex<Queues>,
-    /// The server has wait queues too.
+    /// True if the server has wait queues too.
     pub(super) has_positions: bool,
 }
 
@@ -62,8 +62,8 @@ impl WaitQueues {
         }
     }
 
-    /// Calls `change` under the mutex. Tasks are woken afterwards, because a waker runs the
-    /// executor's code.
+    /// Calls `change` under the mutex. Wakes tasks only after unlocking, because a waker can run
+    /// arbitrary code.
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut Queues) -> T) -> T {
         let mut queues = self.queues.lock();
         let output = change(&mut queues);
@@ -85,11 +85,11 @@ pub(super) struct Queues {
     changed: Vec<Arc<Notify>>,
 }
 
-/// The part of a call that other calls, releases and a shutdown can see.
+/// The state of a call that is shared with other calls, releases and the shutdown.
 pub(super) struct Waiter {
     pub(super) claim: Claim,
     pub(super) options: ResolvedOptions,
-    /// Sets the call's position on the server.
+    /// When the call arrived. This determines its position in the server's wait queue.
     pub(super) arrived: BootInstant,
     pub(super) queue: Option<QueueName>,
     /// The server may have a lock or a position for `claim`. Whoever removes this waiter must
@@ -97,18 +97,19 @@ pub(super) struct Waiter {
     pub(super) is_stored: bool,
     /// The call has sent a request, and has not seen the reply yet.
     pub(super) is_requesting: bool,
-    /// There may be room for the call. Stays set until the reply to the request that this causes,
-    /// so that a second free permit wakes a second call.
+    /// True if the call was woken because it may now get the lock. Stays set until the call gets
+    /// its reply, so that a second free permit wakes a different call.
     pub(super) is_woken: bool,
     pub(super) handed_off: Option<Box<Grant>>,
-    /// Tells the call to look at its state again.
+    /// Notifies the call that its state has changed.
     pub(super) changed: Arc<Notify>,
-    /// Cancels the request in flight, and lets a shutdown end, when this waiter is dropped.
+    /// Dropping these guards cancels the request in flight, and stops a shutdown from waiting for
+    /// the call.
     pub(super) _guards: (DropGuard, TaskTrackerToken),
 }
 
 impl Waiter {
-    /// Returns false if the server knows the claim, or soon may.
+    /// Returns true if the server does not store the claim, and no request is in flight.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_stored && !self.is_requesting
     }
@@ -120,10 +121,10 @@ pub(super) struct Queue {
     pub(super) last_reply: LastReply,
 }
 
-/// What the calls of a queue last heard from the server.
+/// The last reply that any call in the queue has received.
 #[derive(Default, Clone)]
 pub(super) enum LastReply {
-    /// Nothing yet, so the lock is probably free.
+    /// There is no reply yet, so the lock is probably free.
     #[default]
     None,
     /// One of the calls got the lock. The first waiter sends nothing before `quiet_until`.
@@ -145,7 +146,8 @@ impl Queues {
             let len = self.by_name.get(&name).map_or(0, |queue| queue.calls.len());
             (len, name)
         });
-        // Other calls may succeed side by side, so only a refusal creates their queue.
+        // Only a plain exclusive call creates a queue at once. Other calls may succeed
+        // concurrently, so they queue only after a refusal.
         let creates_queue = claim.is_plain() && !options.accepts_result;
         let longest = lengths.max().filter(|(len, _)| *len > 0 || creates_queue);
         self.last_id += 1;
@@ -160,7 +162,7 @@ impl Queues {
         self.waiters.remove(&id)
     }
 
-    /// Removes the calls that `which` selects, and tells them so.
+    /// Removes and wakes the calls for which `which` returns true.
     pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let selected = self.waiters.iter().filter(|(_, waiter)| which(waiter));
         let ids: Vec<_> = selected.map(|(id, _)| *id).collect();
@@ -168,7 +170,7 @@ impl Queues {
         ids.into_iter().filter_map(|id| Some(*self.remove(id)?)).collect()
     }
 
-    /// Moves a call to the queue `name`, or out of its queue. It keeps its age.
+    /// Moves a call to the queue `name`, or out of its queue for `None`. Queues stay in arrival order.
     pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
         let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| waiter.queue != name) else {
             return;
@@ -187,8 +189,8 @@ impl Queues {
         }
     }
 
-    /// Moves a call to the queue of a key that has refused it. Younger calls for that key follow,
-    /// or each would block the old queue for a round trip, only to get the same refusal.
+    /// Moves a call to the queue of the key that refused it. Later calls that need the same key
+    /// move too. Otherwise each would block the old queue for a round trip, only to be refused.
     pub(super) fn move_with_followers(&mut self, id: CallId, name: &QueueName) {
         let old = self.waiters.get(&id).and_then(|waiter| waiter.queue.as_ref());
         let old = old.filter(|old| *old != name).and_then(|old| self.by_name.get(old));
@@ -222,14 +224,13 @@ impl Queues {
         self.wake(woken);
     }
 
-    /// Wakes all waiters in the queue of the call `id`.
     pub(super) fn wake_all(&mut self, id: CallId) {
         let calls = self.queue_of(id).map(|queue| queue.calls.clone());
         self.wake(calls.unwrap_or_default());
     }
 
-    /// Lets these calls send a request, each with its own claim. Skips those that would only be
-    /// refused, because they cannot share the lock with an older writer of this process.
+    /// Wakes these calls, so that each sends a request. Skips a reader or semaphore call that is
+    /// behind an older local writer, because the server would refuse it.
     pub(super) fn wake(&mut self, calls: impl IntoIterator<Item = CallId>) {
         for id in calls {
             let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) else {

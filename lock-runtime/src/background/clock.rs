@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(Clock::Paused.now().since(before), Duration::from_secs(60));
     }
 
-    /// Compares names, because each system has only its own constant.
+    /// Compares the clock's name, because each `ClockId` variant exists only on some systems.
     #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
     #[test]
     fn lease_clock_counts_system_sleep() {

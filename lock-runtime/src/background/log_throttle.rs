@@ -24,7 +24,6 @@ impl LogThrottle {
         let interval = match self.0 {
             Some((next, _)) if now < next => return false,
             Some((next, interval)) if now.since(next) < LOG_INTERVAL.1 => (interval * 2).min(LOG_INTERVAL.1),
-            // This is the first event, or the first one after a long time.
             Some(_) | None => LOG_INTERVAL.0,
         };
         self.0 = Some((now.plus(interval), interval));
@@ -62,7 +61,7 @@ mod tests {
             lines(0..1_500, &mut throttle),
             [0, 5, 15, 35, 75, 155, 315, 615, 915, 1_215]
         );
-        // A new outage is logged soon. After a long time without events the intervals start anew.
+        // After `limit_delay`, the next event is logged within 30 s. A long pause resets the interval.
         throttle.limit_delay(at(1_220));
         assert_eq!(lines(1_221..1_300, &mut throttle), [1_250]);
         assert_eq!(lines(2_000..2_010, &mut throttle), [2_000, 2_005]);

@@ -114,7 +114,6 @@ impl BackgroundRuntime {
         self.wakers.is_stopped()
     }
 
-    /// Stops the thread and all its tasks.
     pub(crate) fn stop(&self) {
         self.wakers.stop();
         self.wakers.values().into_iter().for_each(Waker::wake);
@@ -253,7 +252,7 @@ impl RuntimeRef {
     }
 }
 
-/// Work that runs to its end, whether or not anybody waits for it.
+/// A task that runs to completion even if nobody awaits it.
 pub(crate) enum Task<T> {
     Done(T),
     Running(JoinHandle<T>),
@@ -287,7 +286,7 @@ mod tests {
         let limit = runtime.clock.now().plus(ms(50));
         let soon = tokio::time::sleep(ms(10));
         assert_eq!(runtime.timeout_at(limit, soon).await, Ok(()));
-        assert_eq!(runtime.wakers.values().len(), 0, "after an answer");
+        assert_eq!(runtime.wakers.values().len(), 0, "after the future is ready");
         assert_eq!(runtime.timeout_at(limit, ready(())).await, Ok(()));
         {
             let mut dropped = pin!(runtime.timeout_at(limit, pending::<()>()));

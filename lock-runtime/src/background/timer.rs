@@ -227,7 +227,6 @@ mod tests {
         BootInstant::from_nanos(0).plus(Duration::from_secs(seconds))
     }
 
-    /// Returns the key, and whether a driver must be started.
     fn insert(timer: &Timer<u64>, seconds: u64) -> (TimerKey, bool) {
         timer.insert(at(seconds), |_| seconds)
     }
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn driver_wakes_for_earliest_entry_and_never_postpones() {
+    fn removing_earliest_entry_does_not_postpone_wake_up() {
         let timer = Timer::default();
         assert_eq!(timer.next_wake(at(0)), BootInstant::NEVER);
         let (late, early) = (insert(&timer, 2).0, insert(&timer, 1).0);

@@ -101,7 +101,8 @@ impl LockManagerBuilder {
         let background = manager.0.background(&Key::from(""))?;
         // Run the check on the background runtime, but log its warnings to the caller's subscriber.
         let check = async move {
-            // The callback may take longer than the check, which then reuses its answer.
+            // Fetch the credentials first, because the callback may take longer than the check's
+            // timeout. The check then uses the cached credentials.
             if let Some(credentials) = credentials {
                 drop(credentials.fetch().await);
             }

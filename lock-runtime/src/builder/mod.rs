@@ -98,10 +98,9 @@ impl LockManagerBuilder {
     /// Keeps the locks in the database of `pool`, with its address, credentials and TLS settings.
     /// Replaces [`url`](Self::url).
     ///
-    /// The manager opens its own connections, so that a busy pool delays no renewal. It follows a
-    /// password that [`set_connect_options`](sqlx::Pool::set_connect_options) changes, but not a
-    /// new address. Certificates are checked as libpq does: see
-    /// [`postgres`](crate::guide::postgres).
+    /// The manager opens its own connections, so that a busy pool cannot delay a renewal. It picks
+    /// up a new password from [`set_connect_options`](sqlx::Pool::set_connect_options), but not a
+    /// new address. Certificates are checked as in libpq: see [`postgres`](crate::guide::postgres).
     ///
     /// ```no_run
     /// # async fn example(url: &str) -> Result<(), Box<dyn std::error::Error>> {
@@ -242,12 +241,13 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// The manager calls `credentials` when it opens a connection, one call at a time. Connections
-    /// share an answer for a second, plus the time that the call took. If the server rejects the
-    /// password, the manager asks again each second, so a password rotation does not fail lock
-    /// calls. If `credentials` returns an error, panics, or takes longer than 30 s, the backend is
-    /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
-    /// [`connect`](Self::connect) waits for the first answer in addition to its own timeout.
+    /// The manager calls `credentials` when it opens a connection, one call at a time. The result is
+    /// cached for a second, plus the time that the call took. If the server rejects the password, the
+    /// manager calls again each second, so a password rotation does not fail lock calls.
+    ///
+    /// If `credentials` returns an error, panics, or takes longer than 30 s, the backend is
+    /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds. The first call
+    /// does not count towards the timeout of [`connect`](Self::connect).
     ///
     /// The future must not block: it runs on the background thread of the manager, which also
     /// renews the leases.
@@ -269,11 +269,11 @@ impl LockManagerBuilder {
 
     /// Sets whether every call waits for the reply to its release. Default: false.
     ///
-    /// By default, a call that may wait for its lock (`on_conflict = "retry"`, or
-    /// [`run`](crate::LockRequest::run)) returns as soon as its release is written to the socket,
-    /// on one Redis server and on PostgreSQL. That saves a round trip. This manager's next call
-    /// finds the lock free, and waiters elsewhere get it at once. Calls with `once`,
-    /// `hold_at_least` or `min_replicas` always wait.
+    /// By default, on a single Redis server and on PostgreSQL, a call that may wait for its lock
+    /// (`on_conflict = "retry"`, or [`run`](crate::LockRequest::run)) returns as soon as its
+    /// release is written to the socket. That saves a round trip. This manager's next call still
+    /// finds the lock free, and waiters in other processes get it at once. Calls with `once`,
+    /// `hold_at_least` or `min_replicas` always wait for the reply.
     ///
     /// Set this to true if another process must find the lock free right after the call, without
     /// waiting. Otherwise it can get a conflict for up to one round trip.
@@ -510,13 +510,12 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Limits how long a call waits for a backend whose requests fail, whatever its `wait`. The
-    /// call then returns [`LockError::Unavailable`]. Zero means one try. Default: no limit besides
-    /// `wait`.
+    /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then returns
+    /// [`LockError::Unavailable`]. Zero means a single attempt. Default: only `wait` applies.
     ///
-    /// A server that hangs takes up to 2 s longer to notice. The time to connect counts too,
-    /// so allow a second or more for a distant server. The limit does not apply to leaders,
-    /// periodic jobs, workers, renewals or [`Lease::extend`](crate::Lease::extend).
+    /// Detecting a hung server takes up to 2 s longer. The time to connect counts too, so allow a
+    /// second or more for a distant server. The limit does not apply to leaders, periodic jobs,
+    /// workers, renewals or [`Lease::extend`](crate::Lease::extend).
     ///
     /// ```
     /// # async fn example() -> Result<(), lock_runtime::LockError> {

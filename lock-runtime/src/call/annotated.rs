@@ -422,7 +422,7 @@ impl<R> Call<R> {
         })
     }
 
-    /// Replaces a loss with the result that the body had committed, if there is one.
+    /// If the lease was lost but the body had committed a result, returns that result instead.
     fn committed_or(&self, outcome: BodyOutcome<R>) -> BodyOutcome<R> {
         match (&outcome, &self.phase, &self.handle) {
             #[cfg(feature = "once")]
@@ -443,7 +443,6 @@ impl<R> Call<R> {
     }
 }
 
-/// Returns the key and the call's manager, falling back to [`LockManager::current`].
 fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
     let key = key.key();
     match manager.map(AnyManager::manager).or_else(LockManager::current) {
@@ -543,7 +542,6 @@ mod tests {
 
     type Skippable = Result<Option<u8>, LockError>;
 
-    /// Calls a function that returns `output` under the lock `key`.
     async fn run_call<R>(
         options: &'static CallOptions,
         returns: Returns<R>,

@@ -109,8 +109,7 @@ pub trait Fallible: Sized {
     type Value;
     /// The `E` of `Result<T, E>`.
     type Error;
-    /// Returns `by` unchanged, but typed as a function that returns `Self`. `by` converts a
-    /// `LockError` to the annotated function's result. Generic code needs this method, because it
+    /// Casts `by` to a function that returns `Self`. Generic code needs this method, because it
     /// cannot prove that `Self` is `Result<Self::Value, Self::Error>`.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// Returns `Ok(value)`.

@@ -115,7 +115,6 @@ impl ManagerContext {
         self.outage_timeout.saturating_add(REPLY_GRACE)
     }
 
-    /// Creates a claim for a new lease.
     pub(crate) fn new_claim(&self, keys: Keys, options: &ResolvedOptions) -> Claim {
         let mut claim = Claim::new(keys, &self.owner, options.site.function);
         let long_hold = LongHold {
@@ -134,7 +133,7 @@ impl ManagerContext {
         Claim::new(key.into(), &self.owner, "probe")
     }
 
-    /// Warns, with rate limiting, if the reason for a refusal may be a mistake.
+    /// Logs a rate-limited warning if a refusal suggests a mistake in the application.
     pub(crate) fn report_refusal(
         &self,
         now: BootInstant,
@@ -150,8 +149,8 @@ impl ManagerContext {
         {
             telemetry::permits_differ(key, self.redact_keys, own, theirs);
         }
-        // The caller may be blocking itself with its own tied transaction. A call that does not
-        // wait has returned before the tie's grace is over, so it warns at once.
+        // The caller may be blocked by its own tied transaction. A call that does not wait warns at
+        // once, because it will not poll again after the tie's grace period.
         if let Some(tie) = &holder.tie
             && (tie.grace_left().is_none() || (options.wait.holder.is_none() && tie.owner() == &*self.owner))
             && self.must_report_tie(now, tie)
@@ -172,8 +171,6 @@ impl ManagerContext {
         is_due
     }
 
-    /// Returns true if the rate limit allows a warning that the transaction `tie` blocks a lock
-    /// call.
     fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
         let token = token_of(&tie.value);
         let mut logged = self.logged_ties.lock();
@@ -207,7 +204,6 @@ impl ManagerContext {
     }
 }
 
-/// Returns the default owner label, `<host name>:<process id>`.
 pub(crate) fn default_owner() -> String {
     format!("{}:{}", host(), std::process::id())
 }

@@ -1,5 +1,5 @@
-//! Limits the warnings that one call, lease, job or schedule causes. In an outage, all of them
-//! would log the same.
+//! Rate-limits the warnings about individual calls, leases and jobs, which would otherwise flood
+//! the log during an outage.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::sync::Mutex;
 
 /// How many warnings of one kind may be logged at once.
 const BURST: u32 = 3;
-/// The time after which there is room for one more.
+/// After a burst, one more warning is allowed per interval.
 const INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -18,7 +18,7 @@ pub(crate) enum Warning {
     ReleasedLate,
     CandidateRefused,
     RunFailed,
-    /// A kind of its own, so that a job that fails often cannot hide it.
+    /// Separate from `RunFailed`, so that frequent retries cannot suppress this warning.
     LastRunFailed,
     SuccessNotRecorded,
     #[cfg(feature = "once")]
@@ -33,7 +33,7 @@ pub(crate) enum Warning {
     JobNotWithdrawn,
 }
 
-/// A token bucket for each kind: when it is full again, and how many warnings it has suppressed.
+/// One token bucket per kind of warning, stored as `(time when full again, suppressed warnings)`.
 #[derive(Default)]
 pub(crate) struct Warnings(Mutex<HashMap<Warning, (BootInstant, u64)>>);
 

@@ -35,10 +35,10 @@ impl LockRequest {
     /// clock of the replica do not matter. The rules of the zone come from the system's time zone
     /// database, or from a bundled one if there is none; keep it the same on all replicas.
     ///
-    /// - A job that the server does not know yet waits for its next planned time.
-    /// - Otherwise the latest planned time runs at once, unless it has succeeded. Older ones are
-    ///   skipped. That also applies after a change of the expression: if you move a job from 6:00
-    ///   to 7:00 at 8:00, it runs again that day.
+    /// - A new job, of which the server has no record, waits for its next planned time.
+    /// - A known job runs at once if its most recent planned time has not succeeded. Older times
+    ///   are skipped. That also applies after a change of the expression: if you move a job from
+    ///   6:00 to 7:00 at 8:00, it runs again that day.
     /// - When daylight saving time ends, a time that occurs twice runs only the first time, so even
     ///   `*/5 * * * *` pauses for that hour. A time that does not occur runs right after the gap.
     ///
@@ -56,7 +56,7 @@ impl LockRequest {
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        // Parse it now, so that the future does not borrow the text and can be spawned.
+        // Parse now, so that the future does not borrow `expression` and can be spawned.
         let ticks = Calendar::parse(expression).map(|calendar| Ticks::Cron(Box::new(calendar)));
         periodic::run(self, ticks.map_err(|reason| ("cron", reason)), job)
     }
@@ -68,7 +68,7 @@ pub(super) struct Calendar {
 }
 
 impl Calendar {
-    /// Returns the reason if `text` cannot be used.
+    /// Parses a cron expression with an optional time zone. The error says how to fix it.
     fn parse(text: &str) -> Result<Self, String> {
         let (time_zone, fields) = match text.trim_start().strip_prefix(TIME_ZONE_PREFIX) {
             None => (TimeZone::UTC, text),
@@ -90,8 +90,8 @@ impl Calendar {
         calendar.around(0).map(|_| calendar).ok_or_else(never)
     }
 
-    /// Returns the latest planned time that is not after `now_ms`, or 0 if there is none, and the
-    /// next one.
+    /// Returns the planned times before and after `now_ms`. The first may equal `now_ms`, and is 0
+    /// if there is none.
     pub(super) fn around(&self, now_ms: u64) -> Option<(u64, u64)> {
         let now = Timestamp::from_second((now_ms / 1_000).try_into().ok()?).ok()?;
         let now = now.to_zoned_datetime(self.time_zone.clone());
@@ -106,8 +106,8 @@ impl Calendar {
 mod tests {
     use super::*;
 
-    /// Returns the first `count` planned times after `start`, as `MM-DD hh:mm` in UTC. Checks that
-    /// replicas agree on each of them, whenever they ask.
+    /// Returns the first `count` planned times after `start`, as `MM-DD hh:mm` in UTC. Also checks
+    /// that `around` returns the same pair at any moment between two planned times.
     fn planned(expression: &str, start: &str, count: usize) -> Vec<String> {
         let calendar = Calendar::parse(expression).unwrap();
         let start = start.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap();

@@ -39,7 +39,7 @@ const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// which could make a frequent job miss ticks. It joins the queue eventually, because polling alone
 /// may never get a lock that other calls keep busy.
 const MAX_POLLING: Duration = Duration::from_secs(10);
-/// The delay after the first attempt of a tick, which doubles after each one, and its limit.
+/// The initial and the maximum delay between the attempts of one tick. It doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
 /// A sleeping replica reads the server's clock again after this long, because clocks drift.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
@@ -48,12 +48,12 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl LockRequest {
-    /// Limits how often [`every`](Self::every) or `cron` runs the job for one tick, counted over
-    /// all replicas. An attempt counts from its start, so a crash uses one, too. Must be at least
-    /// 1. Default: no limit; attempts go on until the next tick is due.
+    /// Limits how often [`every`](Self::every) or `cron` runs the job for one tick, across all
+    /// replicas. A run that crashes counts as an attempt. The limit must be at least one. Default:
+    /// attempts continue until the next tick is due.
     ///
-    /// An outage just before the run can also use an attempt, so with 1, a tick may
-    /// not run at all.
+    /// An outage just before the run can also use up an attempt. With a limit of 1, the tick may
+    /// then not run at all.
     ///
     /// The other methods return [`LockError::InvalidOption`] if this is set.
     ///
@@ -148,7 +148,7 @@ impl Ticks {
     fn around(&self, now_ms: u64) -> (u64, u64) {
         match self {
             Self::Every(period) => (now_ms / period * period, (now_ms / period + 1) * period),
-            // A schedule that occurs at all recurs until the calendar ends, in thousands of years.
+            // `around` fails only at the end of the supported calendar, in thousands of years.
             #[cfg(feature = "cron")]
             Self::Cron(calendar) => calendar.around(now_ms).unwrap_or((0, now_ms + millis(MAX_DURATION))),
         }
@@ -158,7 +158,6 @@ impl Ticks {
         self.period_ms().is_none()
     }
 
-    /// Returns `None` for a cron job.
     const fn period_ms(&self) -> Option<u64> {
         match self {
             Self::Every(period) => Some(*period),
@@ -168,7 +167,7 @@ impl Ticks {
     }
 }
 
-/// Runs the job until a shutdown. An error in `ticks` names the invalid option, and the reason.
+/// Runs the job until a shutdown. If `ticks` is `Err((option, reason))`, returns `InvalidOption`.
 pub(super) async fn run<F, E>(
     request: LockRequest,
     ticks: Result<Ticks, (&'static str, String)>,
@@ -193,7 +192,8 @@ where
         let (mut counted, mut outcome) = (None, None);
         {
             let body = pin!(async {
-                // The run begins here, so a shutdown that comes now does not waste the attempt.
+                // Record the attempt inside the body, so that a shutdown cannot stop the job
+                // between this write and the start of the run.
                 if counted.insert(schedule.write_attempt(attempt).await).is_err() {
                     return;
                 }
@@ -221,17 +221,17 @@ where
 /// A run of the job, as the server records it.
 #[derive(Clone, Copy, Default)]
 struct Attempt {
-    /// The number of the record. It grows by two with each attempt, whose failure gets the number
-    /// in between.
+    /// The sequence number of the record. Each attempt adds 2, so that a failure can be recorded as
+    /// `number + 1`.
     number: u64,
     tick_ms: u64,
-    /// 1 for the first attempt of a tick. 0 for the record of a new cron job, which says that no
-    /// tick up to `tick_ms` is due.
+    /// The attempt's number within its tick, from 1. A new cron job is recorded with 0, which means
+    /// that ticks up to `tick_ms` are skipped.
     count: u32,
 }
 
 impl Attempt {
-    /// Returns the attempt, and when it began or failed.
+    /// Parses a record. Also returns when it was written: at the attempt's start, or at its failure.
     fn parse(record: &Record) -> Option<(Self, u64)> {
         let (tick_ms, count) = record.text.split_once(' ')?;
         let attempt = Self {
@@ -264,13 +264,13 @@ struct Schedule {
     max_attempts: u32,
     /// The server's time when this replica first read it.
     first_read_ms: Option<u64>,
-    /// The time from the latest tick to the next, at the last read.
+    /// The interval between the current tick and the next, as of the last read.
     period: Duration,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
     /// when no tick is due.
     polling_since: Option<BootInstant>,
-    /// The last run on this replica has failed. It lets the others go first once, because the job
-    /// may be failing only here.
+    /// Set after a failed run. This replica then lets other replicas try first, because the job may
+    /// fail only here.
     must_yield: bool,
     clock_warnings: LogThrottle,
 }
@@ -382,7 +382,8 @@ impl Schedule {
         }
         let (mut last, written_ms) = attempt.as_ref().and_then(Attempt::parse).unwrap_or_default();
         if self.ticks.is_cron() && success.is_none() && attempt.is_none() {
-            // From now on the server knows the job, even if no replica runs at its first tick.
+            // Register the new job, so that its first tick is caught up even if no replica is
+            // running at that time.
             last.tick_ms = first_read_ms;
             self.write_attempt(last).await?;
         }
@@ -470,7 +471,7 @@ impl Schedule {
         }
     }
 
-    /// Logs a failed run, and makes its backoff count from now.
+    /// Logs and records a failed run. The backoff before the retry starts now.
     async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
         let context = self.candidate.context();
         let (Attempt { tick_ms, count, .. }, key, redact) = (attempt, &self.key, context.redact_keys);

@@ -168,7 +168,7 @@ impl<T, E: Error> ShownResult for &&&&&Shown<'_, Result<T, E>> {
     }
 }
 
-/// For `Box<dyn Error>`, and the errors of anyhow and eyre.
+/// Handles `Box<dyn Error>`, and the errors of anyhow and eyre.
 impl<T, E: Deref<Target: Error>> ShownResult for &&&&Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
         self.0.as_ref().map(drop).map_err(|error| with_sources(&**error))
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::needless_borrow, reason = "as the expansion writes it for all types")]
-    fn error_text_uses_best_available_trait() {
+    fn job_error_is_formatted_by_error_display_or_debug() {
         #[derive(Debug)]
         struct OnlyDebug;
         struct Nothing;

@@ -218,11 +218,8 @@ impl JobLease {
     fn send_result(&self, result: JobResult) -> oneshot::Receiver<BackendResult<SettleReply>> {
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
-        // The result may unblock another job, so notify the other workers, unless this worker will
-        // find that job itself. It will if both of these hold:
-        // - `gets_room`: this job's slot is about to become free and the worker is not stopping, so
-        //   the worker is about to poll.
-        // - The result is `Done` or `Dead`, so this job has ended.
+        // The result may unblock another job, so notify the other workers. That is unnecessary if
+        // the job has ended and frees a slot here, because this worker then polls anyway.
         let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();

@@ -273,7 +273,7 @@ mod tests {
 
     fn refusal(functions: &[&'static Function]) -> String {
         match Functions::of(functions.iter().copied()) {
-            Ok(_) => panic!("they were taken"),
+            Ok(_) => panic!("the functions were accepted"),
             Err(reason) => reason,
         }
     }
@@ -306,13 +306,13 @@ mod tests {
     fn current_path_in_formerly_is_rejected() {
         let formerly = |paths| Function::new("shop::ship", Duration::ZERO, 1, &[], nothing).formerly(paths);
         formerly(&["shop::shi", "shop::shipp", "shop::sh1p"]);
-        // In the expansion this is a constant, so the panic is a compile error.
+        // The macro calls `formerly` in a constant, so users see this panic as a compile error.
         let refused = std::panic::catch_unwind(|| formerly(&["shop::shi", "shop::ship"]));
         assert!(refused.is_err());
     }
 
     #[test]
-    fn missing_states_are_named() {
+    fn warning_names_function_and_missing_state_type() {
         let functions = Functions::of([&SHIP].into_iter()).ok().unwrap();
         assert_eq!(functions.missing_states(&WorkerState::default().with(7_u8)).count(), 0);
         let missing: Vec<_> = functions.missing_states(&WorkerState::default()).collect();

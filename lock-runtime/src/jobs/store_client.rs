@@ -32,7 +32,6 @@ pub(super) struct JobStoreClient {
 }
 
 impl JobStoreClient {
-    /// Creates a client. Fails with [`LockError::Unsupported`] if the backend has no job queue.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
         let store = Arc::clone(context.capabilities.jobs(key)?);
@@ -63,7 +62,7 @@ impl JobStoreClient {
         self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
     }
 
-    /// Like [`request`](Self::request), for a locked call, to which `outage_timeout` applies.
+    /// Like [`request`](Self::request), but also limited by the manager's `outage_timeout`.
     pub(super) async fn request_for_call<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
         let timeout = CALLER_TIMEOUT.min(self.context.request_limit());
         self.request_with(timeout, request, |reply| reply).await
@@ -170,7 +169,7 @@ mod tests {
         attempts.recv().await.unwrap();
         attempts.recv().await.unwrap();
         drop(client);
-        // The sender is dropped with the task.
+        // The channel closes when the retry task is dropped.
         let ended = async { while attempts.recv().await.is_some() {} };
         tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
     }

@@ -15,7 +15,7 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
 
-/// The arguments of the runs so far.
+/// Records the argument of each run.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u32>>>);
 
@@ -95,7 +95,7 @@ async fn calls_on_held_lock_run_later_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn worker_does_not_poll_for_held_lock() {
+async fn worker_does_not_busy_poll_held_lock() {
     static POLLS: AtomicU32 = AtomicU32::new(0);
     let locks = LockManager::in_memory();
     let log = Log::default();
@@ -111,6 +111,6 @@ async fn worker_does_not_poll_for_held_lock() {
     assert!(job.last_error().unwrap().starts_with("lock `order` is held"), "{job:?}");
     assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
-    assert!(POLLS.load(Ordering::Relaxed) < 100, "it polls");
+    assert!(POLLS.load(Ordering::Relaxed) < 100, "the worker polls too often");
     worker.abort();
 }

@@ -33,9 +33,10 @@ pub(crate) trait Waiters: Send + Sync {
     /// Hands the lease off to the next waiter. Returns false if it must be released on the server.
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool;
 
-    /// Wakes the waiters for which the release of a claim with one key makes room. Call it just
-    /// before that release is sent, so that their requests follow it. Returns the next exclusive
-    /// waiter if the release must give it a position.
+    /// Wakes the waiters that may get the lock after `released`, a single-key claim, is released.
+    /// Call this just before sending the release, so that their requests follow it.
+    ///
+    /// Returns the next exclusive waiter if the release should add it to the server's wait queue.
     fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor>;
 }
 
@@ -62,8 +63,8 @@ impl ActiveLeases {
         }
     }
 
-    /// Starts a request on the background thread, where no caller can delay it. A shutdown waits
-    /// for it. The in-memory backend replies at once, so its requests need no thread.
+    /// Spawns a request on the background thread, where no caller can delay it. A shutdown waits
+    /// for the request. A request to the in-memory backend runs inline if it is ready at once.
     pub(crate) fn start<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Task<T> {
         let mut request = boxed(self.context.tasks.track_future(request));
         if self.context.capabilities.is_in_process

@@ -132,8 +132,8 @@ impl LeaseHandle {
         self.release_after(HoldEnd::Completed, Until::Answered)
     }
 
-    /// Like [`release`](Self::release), for a call whose body has ended. It has no use for the
-    /// reply, so it may not have to wait for it.
+    /// Like [`release`](Self::release), for a call whose body has ended. If the options allow it,
+    /// the call waits only until the release is written to the socket.
     pub(crate) fn end_call(&mut self) -> Option<PendingRelease> {
         let until = if self.inner().options.may_return_early {
             Until::Written

@@ -22,7 +22,8 @@ use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::state::{LeaseInner, LeaseState, deadline};
 
-/// [`Lease::extend`] reports the first failure after this time. Retries are at most 2 s apart.
+/// [`Lease::extend`] returns an error for the first renewal that fails after this timeout. Retries
+/// are at most 2 s apart, so it returns within 5 s.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone
@@ -215,7 +216,7 @@ impl Lease {
             self.ensure_held()?;
             let failure = replies.borrow().clone();
             match failure {
-                // A renewal that was already in flight does not count.
+                // Check the deadline, because the reply may belong to a renewal sent before this call.
                 None if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) => return Ok(()),
                 Some(reason) if now().since(asked) >= EXTEND_TIMEOUT => {
                     return Err(LockError::backend(Some(self.key().clone()), reason, None));

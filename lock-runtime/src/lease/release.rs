@@ -37,15 +37,16 @@ pub(crate) enum ReleaseOutcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
     Answered,
-    /// Until the release is written to the socket. If the backend cannot promise that the release
-    /// then needs no second request, until it is answered.
+    /// Wait until the release is written to the socket. If the backend may need a second request to
+    /// finish the release, wait for the reply instead.
     Written,
 }
 
-/// A running or finished release. It does not depend on this value, or on the caller's executor.
+/// A running or finished release. It continues even if this value is dropped or never polled.
 pub(crate) struct PendingRelease {
     task: Task<ReleaseOutcome>,
-    /// One for each key. Empty if the caller waits for the reply.
+    /// Notified when each key's release is written to the socket. Empty if the caller waits for the
+    /// reply.
     written: Vec<Arc<Notify>>,
 }
 
@@ -92,7 +93,7 @@ impl ActiveLeases {
             return None;
         }
         self.timer.remove(lease);
-        // `start_release` has checked the deadline.
+        // There is no need to read the clock: `start_release` has just checked the deadline.
         let lost = lease.recorded_loss();
         // The next waiter must not get a lock that may no longer exist.
         let may_hand_off = lost.is_none()
@@ -136,7 +137,7 @@ fn start(
     PendingRelease { task, written }
 }
 
-/// Gives up a claim that has no lease: releases its locks, and removes its positions.
+/// Releases the locks and queue positions of a claim that never became a lease.
 pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
     let (owned, keys) = (Arc::clone(leases), claim.keys.clone());
     // The backend retries a release that fails.
@@ -144,8 +145,8 @@ pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
     drop(start_for(leases, &keys, release));
 }
 
-/// Starts a task that releases `keys`. Later calls for these keys know about it, and this thread
-/// delays its exit for it, because the background thread dies with the process.
+/// Spawns `release`, and registers it so that later calls for `keys` can wait for it. This thread
+/// also waits for it at exit, because the background thread dies with the process.
 fn start_for<T: Send + 'static>(
     leases: &ActiveLeases,
     keys: &Keys,
@@ -162,7 +163,7 @@ fn start_for<T: Send + 'static>(
     })
 }
 
-/// Returns `None` if there is no result to cache.
+/// Starts a release that also caches the body's result. Returns `None` if there is no result.
 #[cfg(feature = "once")]
 fn start_with_result(
     leases: &Arc<ActiveLeases>,
@@ -171,12 +172,11 @@ fn start_with_result(
 ) -> Option<Task<ReleaseOutcome>> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // Gives the result a shutdown's whole grace period to be cached.
+    // Count as a held lease, so that a shutdown allows its whole grace period for caching the result.
     let held = lease.context.held_leases.token();
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
     Some(start_for(leases, keys, async move {
-        // This release gives no successor a position, because the next waiter probably only wants
-        // the result.
+        // Do not queue the next waiter on the server, because it probably only needs the result.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
         let stored = match lost {
             None => store_result(&lease, &result, true, &owned.background).await,
@@ -317,7 +317,6 @@ mod tests {
     use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, lease, ms};
     use crate::options::CallOptions;
 
-    /// A held lease, and the backend that will confirm its release.
     fn held(options: &CallOptions) -> (std::sync::Arc<MockBackend>, LeaseHandle) {
         let confirms = MockBackend::default().releases([(AT_ONCE, Ok(Released::Done))]);
         let (backend, manager) = confirms.manager();

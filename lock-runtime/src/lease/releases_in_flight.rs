@@ -1,7 +1,7 @@
-//! The releases that have begun and have no reply yet, by key.
+//! Tracks the releases that are in flight, by key.
 //!
-//! An acquire usually follows them on the same connection. If it does not, a lock that this manager
-//! has already given up could refuse it, and the call must ask again.
+//! An acquire can overtake a release, for example on another connection. It is then refused by a
+//! lock that this manager is already releasing, so it waits for that release and tries again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ impl ReleasesInFlight {
         }
     }
 
-    /// Returns a token for each release of one of `keys`. It is cancelled when that release ends.
+    /// Returns a token for each release in flight for any of `keys`. A token is cancelled when its
+    /// release ends.
     pub(crate) fn of(&self, keys: &Keys) -> Vec<CancellationToken> {
         let state = self.0.lock();
         let of_keys = keys.all().iter().filter_map(|key| state.by_name.get(key.name()));

@@ -136,8 +136,8 @@ async fn run_loop(renewals: Renewals) {
     }
 }
 
-/// Renews the leases in one request. Each lease's renewal ends with its own reply, so that a key or
-/// a node that hangs costs no other lease.
+/// Renews the leases in one request. Each reply is applied as it arrives, so that a hung key or
+/// node does not delay the other leases.
 async fn renew_batch(mut batch: RenewalBatch) {
     let renewals = batch.renewals.clone();
     let Renewals { clock, backend, .. } = &renewals;
@@ -172,20 +172,22 @@ async fn renew_batch(mut batch: RenewalBatch) {
             replies = replies.next() => {
                 let Some(replies) = replies else { return };
                 let replies = replies.into_iter().map(|(claim, reply)| (lease_of[claim], reply));
-                // A lease is lost with any of its keys, but extended only with all of them.
+                // A lease with several keys is extended only once all keys are confirmed. Any other
+                // reply applies at once.
                 let is_result = |(index, reply): &(usize, BackendResult<Renewed>)| {
                     !matches!(reply, Ok(Renewed::Extended))
                         || *unconfirmed_keys.entry(*index).and_modify(|keys| *keys -= 1).or_default() == 0
                 };
                 replies.filter(is_result).collect()
             }
-            // This schedules a retry. The server may only be slow, so a late reply still counts.
+            // Treat overdue renewals as failed, so that they are retried. A late reply is still
+            // applied, because the server may only be slow.
             () = &mut overdue, if !batch.leases.is_empty() => {
                 let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
                 batch.leases.keys().map(|index| (*index, Err(BackendError::unknown(reason)))).collect()
             }
         };
-        // Dropping this batch ends the renewals that have their first result now.
+        // Collects the leases that get their first result. Dropping it reschedules them.
         let mut ended = RenewalBatch::new(&renewals);
         let (mut late, mut applied) = (Vec::new(), Vec::new());
         for (index, reply) in results {
@@ -194,7 +196,7 @@ async fn renew_batch(mut batch: RenewalBatch) {
             ended.leases.extend(first);
             let Some(lease) = leases.get(&index) else { continue };
             late.extend((!is_first).then_some(lease));
-            // A later renewal may have succeeded since this one was overdue.
+            // Ignore a late failure, because a retry may have succeeded in the meantime.
             if is_first || failure_of(&reply).is_none() {
                 applied.push((lease, reply));
             }
@@ -205,8 +207,8 @@ async fn renew_batch(mut batch: RenewalBatch) {
     }
 }
 
-/// Returns why a renewal has failed. `WrongType` is a loss, because the lock's Redis key was
-/// overwritten.
+/// Returns why a renewal failed. Returns `None` for `WrongType`, which means that the key was
+/// overwritten and the lease is lost.
 fn failure_of(reply: &BackendResult<Renewed>) -> Option<&str> {
     let failure = reply.as_ref().err()?;
     (failure.kind != BackendErrorKind::WrongType).then_some(&failure.reason)
@@ -214,7 +216,7 @@ fn failure_of(reply: &BackendResult<Renewed>) -> Option<&str> {
 
 fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<LeaseInner>, BackendResult<Renewed>)>) {
     let (now, mut failed, mut answered) = (renewals.clock.now(), None, None);
-    // The release may have overtaken the renewal, whose reply then means nothing.
+    // Skip released leases: the release may have reached the server before the renewal.
     for (lease, reply) in replies.into_iter().filter(|(lease, _)| !lease.is_released()) {
         match failure_of(&reply) {
             Some(reason) => failed = failed.or_else(|| Some((lease, reason.to_owned()))),
@@ -238,9 +240,6 @@ fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<Leas
     }
 }
 
-/// Sends another release for each lease that was released while its renewal was in flight. With
-/// `hold_at_least`, the first release leaves the lock on the server, so the late renewal may have
-/// extended it beyond that time.
 fn undo_if_released<'a>(renewals: &Renewals, leases: impl IntoIterator<Item = &'a Arc<LeaseInner>>) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.into_iter().filter(|lease| lease.is_released()) {
@@ -252,7 +251,7 @@ fn undo_if_released<'a>(renewals: &Renewals, leases: impl IntoIterator<Item = &'
 /// Leases that are being renewed. Dropping the batch reschedules them, even after a panic or a
 /// runtime shutdown.
 struct RenewalBatch {
-    /// Numbered from 0.
+    /// The leases, by their index in the batch.
     leases: BTreeMap<usize, Arc<LeaseInner>>,
     renewals: Renewals,
 }
@@ -299,7 +298,7 @@ fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime
     }
     let (tasks, lease) = (&lease.context.tasks, Arc::clone(lease));
     background.spawn(tasks.track_future(async move {
-        // Otherwise this second release could free the lock before the result is stored.
+        // Wait for the first release, so that this one cannot free the lock before the result is cached.
         #[cfg(feature = "once")]
         if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
             pending.released.cancelled().await;
@@ -313,7 +312,7 @@ fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime
 
 #[cfg(test)]
 mod tests {
-    //! Tests which leases one request renews, and when, on the test's own clock.
+    //! Tests the timing and batching of renewals, with a paused clock.
 
     use tokio::time::{Instant, sleep};
 
@@ -335,8 +334,8 @@ mod tests {
         CallOptions::fail().ttl(LONG)
     }
 
-    /// Renews leases with these options after a possible data loss. Returns the size of each
-    /// request, and its timeout in whole seconds.
+    /// Creates a lease for each of `options`, and signals a possible data loss. Returns the number
+    /// of leases and the timeout in seconds of each renewal request.
     async fn renewals_after_data_loss(options: &[CallOptions]) -> Vec<(usize, u64)> {
         let (backend, manager) = MockBackend::default().manager();
         let leases: Vec<_> = options.iter().map(|options| lease(&manager, options)).collect();
@@ -355,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn possible_data_loss_renews_all_leases_in_batches() {
+    async fn data_loss_signal_renews_all_leases_in_batches() {
         for (leases, requests) in [
             (1, vec![1]),
             (250, vec![250]),
@@ -369,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn possible_data_loss_skips_never_renewed_lease() {
+    async fn data_loss_signal_does_not_renew_lease_with_renewal_off() {
         assert_eq!(
             renewals_after_data_loss(&[long_options().never_renew(), long_options()]).await,
             [(1, UNTIL_DEADLINE)]
@@ -410,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn next_lease_replaces_aborted_driver() {
+    async fn new_lease_restarts_aborted_renewal_task() {
         let (_, manager) = MockBackend::default().manager();
         let timer = Arc::<LeaseTimer>::default();
         assert!(timer.insert(&unwatched(&manager, &long_options())));
@@ -475,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lease_granted_before_data_loss_is_renewed_when_watched() {
+    async fn lease_registered_after_data_loss_is_renewed_at_once() {
         let (backend, manager) = MockBackend::default().manager();
         let _driven = lease(&manager, &long_options());
         sleep(ms(1)).await;
@@ -487,7 +486,8 @@ mod tests {
         active_leases(&manager).watch(&before);
         sleep(ms(1)).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), 2);
-        // Longer than the clock drift that a deadline allows for.
+        // Wait longer than the clock drift allowance, so that the next lease counts as newer than
+        // the data loss.
         sleep(SECOND).await;
         let _after = lease(&manager, &CallOptions::fail());
         sleep(ms(1)).await;
@@ -524,7 +524,7 @@ mod tests {
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
         let _holds: Vec<_> = (0..500).map(|_| lease(&manager, &options)).collect();
         sleep(period * 200).await;
-        // In the end the renewals are spread over the whole period.
+        // After 200 periods, the jitter has spread the renewals over the whole period.
         let renewed = backend.renewed.lock().unwrap().clone();
         let moments = backend.renewed_at.lock().unwrap().clone();
         let at = |from: Duration| {

@@ -15,13 +15,13 @@ use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy;
 use crate::options::{OnLost, StoppedBy};
 
-/// How long a call whose body was stopped waits for the commit that the body had sent.
+/// How long a call waits for a commit in flight after a lost lease has stopped its body.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records how the task that polls a body will be woken if the lease is lost.
 pub(crate) enum LossWatch {
     New,
-    /// Like `New`, but the caller has just checked the lease, so the first poll need not.
+    /// Like `New`, but the lease was just checked, so the first poll skips that check.
     Checked,
     /// The task's waker is registered with the lease.
     Registered,
@@ -116,7 +116,6 @@ pub(crate) fn poll<T>(
 }
 
 impl LossWatch {
-    /// Registers the task to be woken when the lease is lost.
     fn register(&mut self, handle: &LeaseHandle, context: &mut Context<'_>) {
         if handle.is_first() {
             handle.inner().body_waker.register(context.waker());
@@ -169,12 +168,13 @@ pub(crate) enum BodyEnd {
     Refused,
 }
 
-/// Starts the release after the body has been dropped. Returns what the call must wait for, if
-/// anything.
+/// Starts the release. Call this after the body has been dropped. Returns a future if the call must
+/// wait for the release or for a commit.
 pub(crate) fn end_call(handle: &mut Option<LeaseHandle>, end: BodyEnd) -> Option<BoxFuture<'static, ()>> {
     let handle = handle.as_mut()?;
     let release = match (handle.end_call(), end) {
-        // If the lease expired, the backend may be hanging. A refused call has run no body.
+        // Do not wait for the release after an expiry, because the backend may be hanging. A
+        // refused call has run no body, so it need not wait either.
         (_, BodyEnd::Lost(LostReason::Expired) | BodyEnd::Refused) => None,
         (release, _) => release.filter(|release| !release.is_done()),
     };
@@ -186,7 +186,8 @@ pub(crate) fn end_call(handle: &mut Option<LeaseHandle>, end: BodyEnd) -> Option
     let (background, now) = (Arc::clone(handle.background()), lease.clock.now());
     let limit = (lease.options.stopped_by == StoppedBy::Caller).then(|| lease.context.request_limit());
     Some(Box::pin(async move {
-        // Whatever times out here continues in the background. A failed release is already logged.
+        // After a timeout, the commit or release continues in the background. A failed release is
+        // already logged.
         if let Some(commits) = commits {
             let ended = unconstrained(commits.wait());
             drop(background.timeout_at(now.plus(COMMIT_TIMEOUT), ended).await);

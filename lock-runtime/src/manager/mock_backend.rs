@@ -39,18 +39,16 @@ pub(crate) struct MockBackend {
     probes: Mutex<VecDeque<Reply<Acquired>>>,
     pub(crate) probed_at: Mutex<Vec<Instant>>,
     pub(crate) has_wait_queues: bool,
-    /// Each request as a verb and a key.
+    /// Each request as text, such as `acquire k`, with its time.
     log: Mutex<Vec<(Instant, String)>>,
     requests: Mutex<Vec<(Instant, Request)>>,
-    /// The parameters of each acquire request so far.
     pub(crate) parameters: Mutex<Vec<AcquireRequest>>,
-    /// A notification for the subscribers, and when it arrives. Only one of them gets it.
+    /// A notification and its arrival time. Only one subscriber receives it.
     pub(crate) notification: Arc<Mutex<Option<(Instant, Notification)>>>,
     /// For each renewal request so far, its number of locks and its timeout. Renewals always
     /// succeed.
     pub(crate) renewed: Mutex<Vec<(usize, Duration)>>,
     pub(crate) renewed_at: Mutex<Vec<Instant>>,
-    /// How long the backend takes to answer a renewal.
     pub(crate) renewal_takes: Mutex<Duration>,
     /// A test increments this to tell the manager that the backend may have lost its data.
     pub(crate) data_loss: watch::Sender<u64>,
@@ -209,7 +207,6 @@ pub(crate) fn claim(token: &str) -> Claim {
     }
 }
 
-/// Waits for the scripted reply, or for the timeout.
 async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResult<T> {
     match scripted {
         Some((after, reply)) if after <= timeout => {

@@ -43,7 +43,7 @@ use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
 
 /// An acquire in progress. Dropping it releases its locks in the background.
 pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
-/// A check that must succeed before a call may use its lock. It runs beside the acquire.
+/// A check that must succeed before a call may use its lock. It runs concurrently with the acquire.
 pub(crate) type Precondition = BoxFuture<'static, Result<(), LockError>>;
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
@@ -349,7 +349,7 @@ impl LockManager {
     ) -> Result<ControlFlow<LeaseHandle, ResolvedOptions>, LockError> {
         let context = &self.0.context;
         if keys.all().len() != 1 {
-            // `add_namespace` checks each key, but not that there is one.
+            // Reject an empty list, which `add_namespace` would not notice.
             keys.check()?;
         }
         keys.try_change(|key| context.add_namespace(key))?;
@@ -506,8 +506,8 @@ impl ManagerInner {
     }
 }
 
-/// Sends the first request of `acquire` together with that of `precondition`, which saves a round
-/// trip. No lease starts before the precondition has succeeded.
+/// Runs `acquire` and `precondition` concurrently, which saves a round trip. Returns the lease only
+/// if the precondition succeeds.
 async fn acquire_after(
     precondition: Precondition,
     acquire: impl Future<Output = Result<Acquisition, LockError>>,
@@ -529,8 +529,8 @@ async fn acquire_after(
 /// How long a shutdown waits for a body to be dropped after its lease is lost. Then the lock is
 /// released anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a shutdown waits for releases and compensations after its grace period. It must return
-/// within 5 s of that. Any remaining locks expire with their ttl.
+/// How long a shutdown waits for releases and compensations after its grace period. This must stay
+/// below the documented 5 s. Any remaining locks expire with their ttl.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// How long a shutdown waits for timed-out acquires, which may still create a lock on the server.
 /// The shutdown then sends one last release for each.
@@ -579,7 +579,7 @@ pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
 
 async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let context = &manager.context;
-    // Ignore the timeouts: each step deals with what the one before has left.
+    // Ignore the timeouts, because each step cleans up what the previous step left unfinished.
     let _ = timeout(grace, context.held_leases.wait()).await;
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);

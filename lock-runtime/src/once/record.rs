@@ -143,7 +143,8 @@ impl ResultSpec {
                 ));
             }
         }
-        // A deploy may add or remove `fingerprint`, and a client may repeat its request across it.
+        // Compare only if both calls have a fingerprint, because a deploy may have added or removed
+        // the option between them.
         let (own, stored) = (self.fingerprint.as_ref()?, field::<String>(fields, "fingerprint")?);
         (*own.0 != stored).then(|| {
             "it was cached by a call with a different `fingerprint`; use a new key for a new request".to_owned()
@@ -172,7 +173,6 @@ impl PendingResult {
         }
     }
 
-    /// Returns the result that the body has committed in a tied transaction, if it has.
     pub(crate) fn read_committed<R>(&self, read: ReadResult<R>) -> Option<R> {
         // The value was decoded once before the commit, so this does not fail.
         read(self.committed.get()?.get()).ok()

@@ -12,8 +12,8 @@ use crate::request::LockRequest;
 impl LockRequest {
     /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an
     /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
-    /// call with a different fingerprint gets [`LockError::ResultMismatch`]. If the call or the
-    /// result has none, nothing is compared, so a deploy can add a fingerprint.
+    /// call with a different fingerprint gets [`LockError::ResultMismatch`]. Fingerprints are
+    /// compared only if both calls have one, so a deploy can safely add this option.
     ///
     /// Only `run_once` supports this option. The other methods that acquire the lock return
     /// [`LockError::InvalidOption`].

@@ -18,7 +18,7 @@ use crate::error::LockError;
 #[cfg(feature = "queue")]
 use crate::jobs::{PreparedJob, Queued, Ticket};
 
-/// The SQLSTATEs for a schema and a function that do not exist.
+/// The SQLSTATE codes for a missing schema and a missing function.
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 
 /// An sqlx transaction that commits only if no other holder has taken over the lock, however long
@@ -88,12 +88,12 @@ impl TiedTransaction {
     pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
         let connection = pool.acquire().await?;
-        // The statements of one message share a transaction, which a later `BEGIN` keeps open. In
-        // this order, a failed tie leaves no aborted transaction behind, which sqlx 0.8 would
-        // return to the pool. It would do the same with an open one if it were cancelled.
+        // Send the tie before `BEGIN`. Statements in one message share an implicit transaction,
+        // which `BEGIN` then keeps open. If the tie fails, no aborted transaction is left for sqlx
+        // 0.8 to return to the pool.
         let sql = QueryBuilder::<Postgres>::new(bind(Tie::SQL, tie.value()) + "; BEGIN").into_sql();
-        // This is the second half of `Pool::begin_with`. A cancelled call must leave the pool's
-        // queue.
+        // Unlike `Pool::begin_with`, only this step survives a cancellation, so that sqlx 0.8 does
+        // not return an open transaction to the pool. The wait for a connection can be cancelled.
         #[allow(clippy::useless_conversion, reason = "sqlx 0.8 needs it")]
         let begin = Transaction::begin(connection, Some(sql.into()));
         match FinishOnDrop::new(begin).await {
@@ -145,7 +145,7 @@ impl TiedTransaction {
     ///
     /// # Errors
     ///
-    /// An error of the database, or one of [`PreparedJob::new`] as the source.
+    /// A database error, or an error whose source is an error of [`PreparedJob::new`].
     #[cfg(feature = "queue")]
     pub async fn enqueue(&mut self, job: impl IntoJob) -> Result<Ticket, Error> {
         let job = job.into_job().map_err(ours)?;
@@ -168,15 +168,16 @@ impl TiedTransaction {
     /// An error of the database. Unlike sqlx's `commit`, this also fails if an earlier statement
     /// has aborted the transaction. After an I/O error, the commit may or may not have happened.
     pub async fn commit(self) -> Result<(), Error> {
-        // `COMMIT` alone would roll an aborted transaction back, and report success.
+        // The `SELECT` fails if the transaction is aborted. `COMMIT` alone would roll back and
+        // report success.
         self.finish("SELECT".to_owned(), None).await
     }
 
     /// Commits the transaction together with the result of a function with `once`, and returns
     /// `value`, which is the `T` that the function returns in `Ok`.
     ///
-    /// Later calls with this key get `value`, whatever the body does afterwards. So does this call
-    /// if a lost lease stops its body, and no `compensate` runs.
+    /// Later calls with this key get `value`, whatever the body does afterwards. If a lost lease stops
+    /// the body after the commit, this call also returns `value`, and `compensate` does not run.
     ///
     /// The encoded value is part of the SQL text, so it appears wherever statements are logged.
     ///
@@ -216,7 +217,7 @@ impl TiedTransaction {
         self.transaction.rollback().await
     }
 
-    /// Runs `last` and commits, in one round trip.
+    /// Runs the statement `last` and commits, in one round trip.
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
         let Self { mut transaction, tie } = self;
         let in_flight = tie.lease.inner().begin_commit();
@@ -226,12 +227,12 @@ impl TiedTransaction {
                 pending.committed.get_or_init(|| value);
             }
             drop(in_flight);
-            // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. A drop would
-            // end it too, but count as a rollback in the server's statistics.
+            // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit it,
+            // because a drop would show up as a rollback in the server's statistics.
             spawn(transaction.commit());
             Ok(())
         };
-        // A task reads the reply even if the caller is dropped or no longer polled.
+        // Commit in a task, so that the reply is read even if the caller is dropped or not polled.
         match Handle::try_current() {
             Ok(runtime) => runtime.spawn(commit.in_current_span()).await.map_err(io::Error::from)?,
             Err(_) => commit.await,
@@ -288,8 +289,8 @@ impl IntoJob for &PreparedJob {
     }
 }
 
-/// Puts `value` in the place of `$1`, because a message with several statements has no parameters.
-/// It is written in hexadecimal, so that no key, result or server setting can change the SQL.
+/// Inlines `value` as `$1`, because a message with several statements cannot have parameters. The
+/// value is hex-encoded to prevent SQL injection, whatever the server's settings.
 fn bind(sql: &str, value: &str) -> String {
     let mut hex = String::with_capacity(value.len() * 2);
     for byte in value.bytes() {
@@ -310,7 +311,8 @@ fn ours(error: LockError) -> Error {
     Error::Configuration(error.into())
 }
 
-/// Tells a lost lease from a pool for another database, which has no such lease either.
+/// Explains why a tie failed. The server's error is the same for a lost lease and for a pool that
+/// points to another database, so this renews the lease to tell them apart.
 async fn explain(error: Error, tie: &Tie) -> Error {
     let code = error.as_database_error().and_then(|error| error.code());
     if !code.is_some_and(|code| code == Tie::LOST || NO_SCHEMA.contains(&&*code)) {
@@ -327,14 +329,13 @@ async fn explain(error: Error, tie: &Tie) -> Error {
     }
 }
 
-/// Without a runtime, `future` is dropped.
 fn spawn<T>(future: impl Future<Output = T> + Send + 'static) {
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn(async { drop(future.await) });
     }
 }
 
-/// Polls a future in place, and moves it to a task if it is dropped before its end.
+/// Polls a future in place. If it is dropped before completion, a spawned task finishes it.
 struct FinishOnDrop<T: 'static>(Option<BoxFuture<'static, T>>);
 
 impl<T> FinishOnDrop<T> {
@@ -347,7 +348,7 @@ impl<T> Future for FinishOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        // Taken out, so that a future that panics is not polled again.
+        // Take the future out, so that it is not polled again after a panic.
         let Some(mut future) = self.0.take() else {
             return Poll::Pending;
         };

@@ -32,8 +32,8 @@ use crate::fence::Fence;
 ///
 /// **A request that arrives late must not undo a later one.** The manager retries a slow renewal
 /// while the first is still in flight. Once `renew` has returned `Held`, no earlier renewal with
-/// the same ttl may make the lock expire sooner. So count the ttl from the write. If it must start
-/// earlier, write only if the record has not changed since before then.
+/// the same ttl may make the lock expire sooner. So count the ttl from the write. If your store
+/// must compute the expiry earlier, write it only if the record has not changed in the meantime.
 ///
 /// Implement the methods as `async fn`. They all run on one dedicated tokio thread. Use
 /// `spawn_blocking` for blocking work, or it delays the store's other requests. A future that is

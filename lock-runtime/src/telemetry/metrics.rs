@@ -228,8 +228,7 @@ mod recorded {
             HoldMetrics { series, active }
         }
 
-        /// Records a call that ended before it requested its lock, because it found a cached result
-        /// or was enqueued behind earlier jobs.
+        /// Records a call that ended without the lock, because it found a cached result.
         #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
             histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);

@@ -39,7 +39,6 @@ struct CallerSubscriber {
 impl Telemetry {
     pub(crate) const DISABLED: Self = Self { subscriber: None };
 
-    /// Captures the current thread's subscriber and span.
     pub(crate) fn capture(redact: bool) -> Self {
         if LevelFilter::current() == LevelFilter::OFF {
             return Self::DISABLED;
@@ -134,7 +133,6 @@ impl Telemetry {
         }
     }
 
-    /// Warns that the release found the lease already lost.
     pub(crate) fn released_late(&self, key: &Key, suppressed: u64) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), suppressed, "the lease was lost before its release; the last writes may have been unprotected");
@@ -161,8 +159,6 @@ impl Telemetry {
         });
     }
 
-    /// Warns that the lock cannot be acquired, because a PostgreSQL transaction that is tied to an
-    /// earlier lease is still open.
     pub(crate) fn blocked_by_tie(&self, key: &Key, tie: &OpenTie) {
         self.emit(|subscriber| {
             let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));

@@ -1,20 +1,19 @@
-//! When calls that do not wait fail without a request, and when they work again.
+//! Tests when the circuit breaker opens and closes.
 
 use super::*;
 use crate::backend::BackendResult;
 
-/// A backend whose replies to acquires are all like `reply`.
 fn always(reply: fn() -> BackendResult<Acquired>) -> MockBackend {
     MockBackend::default().acquires((0..10_000).map(|_| (AT_ONCE, reply())))
 }
 
-/// Fails every call at its first request.
+/// Returns an error that a non-waiting call does not retry.
 fn unconfirmed() -> BackendResult<Acquired> {
     failed(BackendErrorKind::Unconfirmed, Applied::No)
 }
 
-/// Makes a call at each of these times, in milliseconds. Returns the times of those that were
-/// rejected without a request, and the times of the probes.
+/// Makes a call at each of `times`, in milliseconds. Returns when the breaker rejected a call, and
+/// when it sent a probe.
 async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) -> (Vec<u64>, Vec<u128>) {
     let (backend, manager) = backend.manager();
     let (began, mut rejected) = (Instant::now(), Vec::new());

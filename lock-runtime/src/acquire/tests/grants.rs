@@ -1,9 +1,9 @@
-//! Which caller may use a grant, and what happens to a grant that none can use.
+//! Tests hand-offs, and grants that arrive in a notification.
 
 use super::*;
 
-/// While the grant is in flight, the server may lose the lock and grant it with a larger fencing
-/// token. A call that starts after that must not get the smaller one.
+/// While a grant is in flight, the server may lose the lock and grant it again with a larger
+/// fencing token. A call that starts afterwards must not get the older, smaller token.
 #[tokio::test(start_paused = true)]
 async fn call_never_gets_fencing_token_requested_before_it_started() {
     let grant = |first| {
@@ -40,10 +40,10 @@ async fn fences_around_a_grant(backend: &MockBackend, manager: &Arc<ManagerInner
     tokio::join!(fence_after(AT_ONCE), fence_after(ms(300)))
 }
 
-/// A notification does not say when the server issued its token, so that may be as early as the
-/// request that queued the claim.
+/// A notification does not say when its fencing token was issued. The token may be as old as the
+/// request that joined the wait queue.
 #[tokio::test(start_paused = true)]
-async fn call_never_gets_fencing_token_from_possibly_older_notification() {
+async fn later_call_does_not_inherit_fencing_token_from_notification() {
     let queued = (AT_ONCE, Ok(BUSY));
     let newer = (ms(50), Ok(Acquired::granted(Fences::one(Fence::from(200)))));
     let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(BUSY)), queued, newer]);
@@ -71,7 +71,7 @@ async fn fences_of(calls: &[CallOptions], body: Duration) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hand_offs_end_with_spare_tokens_or_after_100_ms() {
+async fn hand_offs_stop_when_tokens_run_out_or_after_100_ms() {
     assert_eq!(fences_of(&[waiting(LONG); 4], ms(10)).await, [100, 101, 102, 200]);
     assert_eq!(fences_of(&[waiting(LONG); 3], ms(60)).await, [100, 101, 200]);
 }
@@ -101,7 +101,7 @@ async fn lost_lease_is_not_handed_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn notified_grant_needs_latest_request_and_half_its_ttl() {
+async fn stale_grant_notification_is_not_used() {
     for (request_number, delay, fence) in [(1, 199, 100), (1, 200, 7), (2, 199, 7)] {
         let mut backend = MockBackend::default().acquires([BUSY, BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply))));
         backend.has_wait_queues = true;
@@ -117,7 +117,8 @@ async fn notified_grant_needs_latest_request_and_half_its_ttl() {
     }
 }
 
-/// A backend that grants the tokens 100 and 101 after `delay`, and then 7.
+/// Returns a backend that refuses once, grants the fencing tokens 100 and 101 after `delay`, and
+/// then grants token 7.
 fn granting_two(delay: Duration) -> (Arc<MockBackend>, Arc<ManagerInner>) {
     let first = Fence::from(100);
     let two = Acquired::granted(Fences { first, count: 2 });

@@ -1,4 +1,4 @@
-//! How many copies of a large cached result the calls of one process fetch.
+//! Tests that concurrent calls share the fetch of a large cached result.
 
 use futures_util::future::join_all;
 
@@ -26,20 +26,20 @@ async fn result_of(manager: &Arc<ManagerInner>, start: u64) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_share_fetch_unless_it_predates_them() {
+async fn call_shares_only_fetch_sent_after_it_began() {
     let replies = [copy("old"), too_long(), too_long(), too_long(), copy("new")];
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let results = join_all([0, 0, 20, 40].map(|start| result_of(&manager, start))).await;
     assert_eq!(results, ["old", "old", "new", "new"]);
     let acquirer = manager.acquirer(&Key::from("k")).unwrap();
-    assert!(acquirer.large_results.0.lock().is_empty(), "the copy is kept");
+    assert!(acquirer.large_results.0.lock().is_empty(), "the result was not freed");
     let requests = backend.parameters.lock().unwrap();
     let limits = requests.iter().map(|request| request.max_result_len.unwrap());
     assert!(limits.eq([usize::MAX, 4_096, 4_096, 4_096, usize::MAX]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn finished_call_does_not_end_fetch_of_another() {
+async fn large_fetch_stays_shared_after_other_call_returns() {
     let small = (ms(10), Ok(Acquired::Cached(Some("small".into()))));
     let replies = [copy("old"), small, too_long(), copy("new")];
     let (backend, manager) = MockBackend::default().acquires(replies).manager();

@@ -1,4 +1,4 @@
-//! Calls for several keys, on a backend that grants each key on its own.
+//! Tests calls with several keys, on a backend that needs one request per key.
 
 use super::*;
 use crate::acquire::multi_key::ContendedKeys;
@@ -13,7 +13,6 @@ fn held() -> BackendResult<Acquired> {
     Ok(Acquired::refused(StoredLock::unknown(None)))
 }
 
-/// A backend whose replies each take `latency` milliseconds.
 fn replying(latency: u64, replies: impl IntoIterator<Item = BackendResult<Acquired>>) -> MockBackend {
     MockBackend::default()
         .acquires(replies.into_iter().map(|reply| (ms(latency), reply)))
@@ -35,7 +34,7 @@ async fn lock(backend: MockBackend, keys: &str, options: &CallOptions) -> (Resul
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_key_is_acquired_alone_and_largest_fence_wins() {
+async fn multi_key_lease_gets_largest_fencing_token() {
     let backend = replying(10, [free(5), free(9), free(7)]);
     let (fence, requests) = lock(backend, "abc", &CallOptions::fail()).await;
     assert_eq!(fence.unwrap(), 9);
@@ -78,7 +77,7 @@ async fn cancelled_call_releases_requested_keys() {
     );
 }
 
-/// The replies to a call for four keys, of which `b` is held at first.
+/// Returns a backend for the keys `a` to `d` that refuses `b` once.
 fn second_is_held_at_first(latency: u64) -> MockBackend {
     let first_request = [free(1), held(), free(1), free(1)];
     replying(latency, first_request.into_iter().chain((0..4).map(|_| free(2))))
@@ -117,7 +116,7 @@ async fn remaining_keys_are_requested_together_when_time_is_short() {
 
 #[tokio::test(start_paused = true)]
 async fn round_time_is_estimated_from_mean_of_earlier_rounds() {
-    // Four rounds of 100 ms fit into a third of the ttl. After the second, a fifth would not.
+    // Four rounds of 100 ms take exactly a third of a ttl of 1,200 ms.
     for (ttl, last_round) in [
         (1_200, "acquire d, acquire e"),
         (1_199, "acquire c, acquire d, acquire e"),
@@ -154,7 +153,7 @@ async fn queued_waiter_acquires_nothing_until_contended_keys_are_free() {
     );
 }
 
-/// A late release would end a later lease of the same claim, so the call must get a new one.
+/// A late release could end a later lease with the same claim, so the call needs a new claim.
 #[tokio::test(start_paused = true)]
 async fn waiter_keeps_claim_only_after_confirmed_release() {
     let cases = [
@@ -195,7 +194,7 @@ async fn waiter_stays_queued_on_key_that_is_still_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn later_calls_follow_waiter_to_key_that_refused_it() {
+async fn refusal_moves_later_waiters_to_queue_of_held_key() {
     // The first call is refused by `b`, and then by `a`.
     let replies = [free(1), held(), held(), held(), held()];
     let (backend, manager) = replying(10, replies).manager();
@@ -210,7 +209,7 @@ async fn later_calls_follow_waiter_to_key_that_refused_it() {
         })
         .await,
     );
-    // The third call is now the first for `b`. The second one waits for `a`, and sends nothing.
+    // The third call now polls `b`. The second call has moved to the queue of `a`, and sends nothing.
     let requests = backend.timeline(began);
     assert!(
         requests.ends_with("30: acquire a; 40: acquire a, acquire b"),
@@ -219,7 +218,7 @@ async fn later_calls_follow_waiter_to_key_that_refused_it() {
 }
 
 #[test]
-fn free_keys_are_kept_for_growing_periods() {
+fn waiter_reserves_free_keys_for_growing_periods() {
     let at = |millis: u64| BootInstant::from_nanos(millis * 1_000_000);
     let refusal = |key_index| Refusal {
         holders: vec![StoredLock {

@@ -1,4 +1,4 @@
-//! When waiters send their requests, and what those contain.
+//! Tests the timing and the parameters of waiters' requests.
 
 use futures_util::future::join_all;
 
@@ -29,7 +29,7 @@ async fn only_first_waiter_polls_twice_per_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_reports_no_conflict_older_than_its_call() {
+async fn timed_out_waiter_ignores_refusal_from_before_it_began() {
     let (backend, manager) = refusing(AT_ONCE).manager();
     let began = Instant::now();
     let call = async |start, wait| {
@@ -57,7 +57,7 @@ async fn next_waiter_takes_over_from_cancelled_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sleeping_waiters_report_outage_after_backend_wait() {
+async fn all_queued_waiters_fail_after_10_s_of_outage() {
     let replies = std::iter::once(Ok(BUSY)).chain(std::iter::repeat_with(unsent).take(1_000));
     let (_backend, manager) = MockBackend::default()
         .acquires(replies.map(|reply| (AT_ONCE, reply)))
@@ -115,7 +115,7 @@ async fn queued_waiter_backs_off_during_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn unpolled_time_does_not_count_as_outage() {
-    // Polling stops either before the first reply, or in the backoff after it.
+    // The test stops polling the call either before the first reply or during the backoff.
     for polled_for in [1, 7] {
         let replies = [unsent(), unsent(), Ok(granted())].map(|reply| (ms(5), reply));
         let (_backend, manager) = MockBackend::default().acquires(replies).manager();
@@ -141,8 +141,8 @@ async fn release_wakes_no_reader_behind_local_writer() {
     assert_eq!(backend.parameters.lock().unwrap().len() - before, 3);
 }
 
-/// Lets five calls wait. Then `holders` release the lock, or `notification` arrives. Returns how
-/// many requests that causes.
+/// Starts five waiting calls, and then releases `holders` or delivers `notification`. Returns the
+/// number of requests that the waiters send in response.
 async fn requests_after(waiter: CallOptions, holders: &[CallOptions], notification: Option<Notification>) -> usize {
     let (backend, manager) = refusing(ms(10)).manager();
     *backend.notification.lock().unwrap() = notification.map(|message| (Instant::now() + ms(101), message));
@@ -172,14 +172,14 @@ async fn release_wakes_only_waiters_that_can_acquire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn notification_wakes_all_readers_but_one_writer() {
+async fn notification_wakes_all_readers_or_only_first_writer() {
     let changed = Some(Notification::Changed);
     assert_eq!(requests_after(waiting(LONG), &[], changed).await, 1);
     assert_eq!(requests_after(waiting(LONG).shared(), &[], changed).await, 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_queues_next_waiter_unless_already_queued() {
+async fn release_adds_next_waiter_to_server_queue_if_absent() {
     for (body, verb) in [(30, "pass on"), (105, "release"), (300, "release")] {
         let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(granted())), (ms(10), Ok(BUSY))]);
         backend.has_wait_queues = true;
@@ -196,7 +196,7 @@ async fn release_queues_next_waiter_unless_already_queued() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_plain_waiter_requests_spare_tokens_and_notified_grant() {
+async fn only_exclusive_waiter_requests_hand_off_tokens_and_direct_grant() {
     let usual = waiting(ms(600));
     for (options, fences, grant_ttl) in [(usual, 3, 2_500), (usual.never_renew(), 3, 0), (usual.shared(), 1, 0)] {
         let (backend, manager) = refusing(ms(10)).manager();
@@ -218,7 +218,7 @@ async fn only_plain_waiter_requests_spare_tokens_and_notified_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queued_waiter_keeps_claim_and_pauses_four_round_trips() {
+async fn waiter_in_server_queue_keeps_claim_and_polls_less_often() {
     for (has_wait_queues, claims) in [(true, 2), (false, 3)] {
         let mut backend = refusing(ms(50));
         backend.has_wait_queues = has_wait_queues;
@@ -232,7 +232,7 @@ async fn queued_waiter_keeps_claim_and_pauses_four_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sleeping_waiter_reports_contended_key_and_remaining_ttl() {
+async fn second_waiter_reports_held_key_and_remaining_ttl() {
     let holder = || StoredLock {
         value: "token owner".to_owned(),
         ..StoredLock::unknown(Some(ms(9_000)))

@@ -27,7 +27,8 @@ use crate::sync::Mutex;
 /// another caller takes the lock first, the worker waits a random time in this range before it
 /// watches the lock again.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
-/// How long a suspect waits if its worker is running another one.
+/// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
+/// worker has died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct WorkerContext {
@@ -37,8 +38,8 @@ pub(super) struct WorkerContext {
     pub(super) watches: Arc<LockWatches>,
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
-    /// Locked while a suspect runs. If two ran together, the one that kills the worker would use up
-    /// the attempts of the other.
+    /// Locked while a job runs that may have crashed a worker. If two such jobs ran together, a
+    /// crash caused by one would also use up an attempt of the other.
     pub(super) suspect: tokio::sync::Mutex<()>,
 }
 

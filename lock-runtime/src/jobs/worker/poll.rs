@@ -289,9 +289,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client.record_reply();
-        // If the worker got all the jobs it asked for (`is_full`), the server omits the list of
-        // upcoming jobs. A later poll must then ask for that list again, so keep `next_survey` due,
-        // or restore `look_ahead`.
+        // The server omits the upcoming jobs from a full reply. In that case, the next poll must
+        // ask for them again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,

@@ -76,12 +76,12 @@ pub(crate) struct LeaseInner {
     pub(crate) body_waker: AtomicWaker,
 }
 
-/// What tasks can wait for. Most leases never need it.
+/// The notifications that tasks can wait for. Allocated on first use, because most leases never
+/// need them.
 #[derive(Default)]
 struct Signals {
     lost: Notify,
-    /// Changes with each reply to a renewal, and when the lease ends. Holds the reason if that
-    /// renewal has failed.
+    /// Updated after each renewal, and when the lease ends. Holds the error if the renewal failed.
     renewals: watch::Sender<Option<String>>,
     /// The commits of tied transactions that are in flight.
     commits: TaskTracker,
@@ -222,8 +222,6 @@ impl LeaseInner {
         self.progress.lock().state.loss()
     }
 
-    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it is not
-    /// valid any more.
     pub(crate) fn remaining(&self) -> Duration {
         let now = self.clock.now();
         let mut progress = self.progress.lock();
@@ -302,16 +300,15 @@ impl LeaseInner {
         }
     }
 
-    /// Makes the call, and a shutdown, wait for a commit until the returned tokens are dropped.
+    /// Registers a commit in flight. The call and a shutdown wait until the returned tokens are dropped.
     #[cfg(feature = "sqlx")]
     pub(crate) fn begin_commit(&self) -> [TaskTrackerToken; 2] {
         [self.signals().commits.token(), self.context.tasks.token()]
     }
 
-    /// Returns the commits that are in flight, if there are any.
     pub(crate) fn commits(&self) -> Option<TaskTracker> {
         let commits = &self.signals.get()?.commits;
-        // A tracker can only be awaited once it is closed. It still counts new tokens.
+        // `TaskTracker::wait` returns only after `close`. A closed tracker still counts new tokens.
         commits.close();
         (!commits.is_empty()).then(|| commits.clone())
     }
@@ -423,8 +420,8 @@ pub(crate) struct HandOffBudget {
     /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
     /// only a limited number when it granted the lock.
     pub(crate) left: u64,
-    /// When those fencing tokens were requested. A call that began later may have seen a larger
-    /// token, if the server has lost the lock since, so it gets no hand-off.
+    /// When the reserved fencing tokens were requested. A call that began later gets no hand-off:
+    /// the server may have lost the lock and issued a larger token before that call began.
     pub(crate) requested_at: BootInstant,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,

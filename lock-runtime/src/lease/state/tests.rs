@@ -13,7 +13,7 @@ use crate::options::{CallOptions, ResolvedOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
-/// The ttl less the clock drift.
+/// The ttl minus the allowance for clock drift.
 const VALID: Duration = Duration::from_millis(9_898);
 
 fn lease(options: &CallOptions) -> LeaseInner {
@@ -114,7 +114,7 @@ async fn only_first_release_counts_and_expired_lease_stays_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_counts_lease_until_loss_and_task_until_release() {
+async fn lost_lease_delays_shutdown_until_its_release_starts() {
     let one = lease(&CallOptions::fail());
     assert_eq!(counts(&one.context), (1, 1));
     one.mark_lost(LostReason::Taken);
@@ -123,7 +123,7 @@ async fn shutdown_counts_lease_until_loss_and_task_until_release() {
     assert_eq!(counts(&one.context), (0, 0));
     let other = lease(&CallOptions::fail());
     other.start_release();
-    assert_eq!(counts(&other.context), (1, 1), "its release is still to begin");
+    assert_eq!(counts(&other.context), (1, 1), "the release is not sent yet");
     other.release_started();
     assert_eq!(counts(&other.context), (0, 0));
     let context = {
@@ -134,7 +134,7 @@ async fn shutdown_counts_lease_until_loss_and_task_until_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_is_due_once_up_to_one_tenth_early() {
+async fn renewal_starts_when_due_and_never_overlaps() {
     let lease = lease(&CallOptions::fail().renew_every(SECOND));
     let next = lease.next_event().since(now());
     assert!((SECOND * 9 / 10..=SECOND).contains(&next), "{next:?}");
@@ -152,7 +152,7 @@ async fn renewal_is_due_once_up_to_one_tenth_early() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renew_now_skips_never_renewed_lease() {
+async fn renew_now_does_nothing_if_renewal_is_off() {
     let never = lease(&CallOptions::fail().never_renew());
     never.renew_now(now());
     assert_eq!(never.next_event().since(now()), VALID);
@@ -267,7 +267,6 @@ async fn renewal_late_by_tenth_of_ttl_logs_warning() {
     }
 }
 
-/// Counts warnings.
 #[derive(Clone, Default)]
 struct Warnings(Arc<AtomicUsize>);
 
@@ -302,7 +301,7 @@ fn deadline_is_ttl_minus_one_percent_and_2_ms() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn getter_records_loss_without_waking_tasks() {
+async fn reading_expired_lease_wakes_no_task() {
     let lease = lease(&CallOptions::fail());
     let counted = || counts(&lease.context);
     let mut lost = std::pin::pin!(lease.wait_lost());

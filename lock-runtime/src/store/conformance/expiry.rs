@@ -26,7 +26,7 @@ pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict
     second.release_held(key, &token).await
 }
 
-/// Many stores create a new key and a released one in different ways.
+/// Checks expiry on a reused key, because many stores handle new and released keys differently.
 pub(super) async fn a_lock_expires_after_a_release(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
@@ -90,7 +90,7 @@ pub(super) async fn renew_can_lengthen_the_ttl(subject: &Subject<impl LockStore>
     Err("`renew` with a longer ttl did not return `Held`".to_owned())
 }
 
-/// Fails if the subject's key, which `token` holds for `LONG_TTL`, expires with a lock of `ttl`.
+/// Fails if the lock that `token` holds for `LONG_TTL` expires as early as a lock with `ttl`.
 async fn ensure_outlasts(subject: &Subject<impl LockStore>, token: &str, ttl: Duration, method: &str) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let timer = format!("{key}-timer");

@@ -33,8 +33,8 @@ type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>
 /// The largest minimum ttl with which the rules end within [`RULE_TIMEOUT`].
 const MAX_MIN_TTL: Duration = Duration::from_secs(60);
 
-/// Returns groups of rules. Those of a group mostly wait for expiries, so they run concurrently,
-/// each with its own keys.
+/// Returns the rules in groups. The rules of a group run concurrently, each with its own keys,
+/// because they mostly wait for locks to expire.
 fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
     macro_rules! rules {
         ($($module:ident::$rule:ident),* $(,)?) => {
@@ -98,9 +98,9 @@ fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
 /// - **Steps that run in another task or thread**, as with `spawn_blocking`. The suite pauses a
 ///   call at each of its awaits, so it finds a race between such steps only by chance.
 /// - **A request that the network delays.** Hold back a renewal's write in a proxy, let a retry
-///   succeed, and check that the first does not shorten the lock. This matters if the server counts
-///   from when it received a statement that can wait, or if the store expires locks over 2 s
-///   late or has few connections.
+///   succeed, and check that the delayed write does not shorten the lock. The suite can miss this
+///   bug if the server starts the ttl before a blocked statement runs. It can also miss it if the
+///   store expires locks over 2 s late or has few connections.
 /// - **A restart and a failover.** Locks and the counter of fencing tokens must survive both. Also
 ///   run the suite against a cluster, because a replica may serve stale reads.
 /// - **A limit on the ttl**, such as a bucket's maximum age. The suite does not wait that long.
@@ -117,8 +117,8 @@ pub async fn check<S: LockStore>(connect: impl AsyncFnMut() -> S) -> Result<(), 
     check_with_min_ttl(Duration::ZERO, connect).await
 }
 
-/// Like [`check`], for a store that gives each lock at least `min_ttl`, as etcd does with a long
-/// election timeout. It takes several times `min_ttl`.
+/// Like [`check`], for a store that raises every ttl to at least `min_ttl`, as etcd does with a
+/// long election timeout. The check takes several times `min_ttl`.
 ///
 /// ```no_run
 /// # async fn example<S: lock_runtime::store::LockStore>(connect: impl Fn() -> S) {

@@ -14,7 +14,6 @@ use crate::store::{LockStore, StoreError};
 /// How long `released` must stay pending while the lock is held.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
-/// Maps an "unsupported" error to `Ok(None)`.
 fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match reply {
         Err(error) if error.is_unsupported() => Ok(None),

@@ -53,7 +53,7 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
     ];
     let mut held = Vec::new();
     for suffix in suffixes {
-        // One token for all keys, as in a call with several keys.
+        // Use one token for all keys, as a call with several keys does.
         let token = held.first().map_or_else(new_token, |(_, token)| String::clone(token));
         let key = format!("{}{suffix}", subject.key);
         let name = format!("the key that ends in {:?}", suffix.get(..8).unwrap_or(suffix));

@@ -1,8 +1,8 @@
 //! Rules that pause a call at each of its awaits in turn, while another client changes the lock. If
 //! a store reads and then writes, one of these pauses falls between the two.
 //!
-//! A paused call may hold a database lock that the other client needs. So a step that fails or
-//! waits during a pause is no violation, and these rules do not run beside the others.
+//! A paused call may hold a database lock that the other client needs. So a request that fails or
+//! blocks during a pause is not a violation. For the same reason, these rules run one at a time.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -18,11 +18,11 @@ use super::races::Late;
 use super::subject::{CLOCK_TOLERANCE, LONG_TTL, SHORT_TTL, Subject, Verdict, ensure, new_token};
 use crate::store::{LockStore, Ownership};
 
-/// The most awaits of one call at which it is paused.
+/// The maximum number of await points at which a call is paused.
 const MAX_PAUSES: usize = 24;
 /// How long the other client may take before the paused call continues.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a renewal is paused. A store that expires locks over 2 s late can hide its effect.
+/// How long a renewal is paused. The rule can miss a bug if the store expires locks over 2 s late.
 const DELAY: Duration = Duration::from_secs(3);
 
 pub(super) async fn release_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
@@ -31,21 +31,22 @@ pub(super) async fn release_is_atomic(subject: &Subject<impl LockStore>) -> Verd
 
 pub(super) async fn renew_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
-    // A store may handle an unchanged ttl differently.
+    // Test both the same and a shorter ttl, because a store may handle them differently.
     let mut held = overtake_with_next_holder(subject, Late::Renew(LONG_TTL)).await?;
     held.extend(overtake_with_next_holder(subject, Late::Renew(SHORT_TTL)).await?);
-    // A lock that has wrongly got the short ttl expires before this one.
+    // Wait for a short lock to expire. Any lock that wrongly got the short ttl has then expired too.
     first.acquire(key, SHORT_TTL).await?;
     let (token, _) = subject.take_over(key, SHORT_TTL).await?;
     second.release_held(key, &token).await?;
     ensure_held(subject, held).await
 }
 
-/// Gives the lock to another holder during each pause of a call. Returns the keys and the tokens of
-/// those holders.
+/// Pauses the `late` call at each await in turn, and gives the lock to a new holder during the
+/// pause. Returns the key and the token of each new holder.
 async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, late: Late) -> Verdict<Vec<(String, String)>> {
     let Subject { first, second, .. } = subject;
-    // The number of awaits varies, so the rule stops only after several calls have had fewer.
+    // The number of awaits varies between calls, so stop only after three calls in a row have
+    // finished before their pause.
     let (mut held, mut awaits, mut misses) = (Vec::new(), 0, 0);
     while awaits < MAX_PAUSES && misses < 3 {
         let (key, next) = (format!("{}-{}", subject.key, fastrand::u64(..)), new_token());
@@ -97,7 +98,7 @@ pub(super) async fn a_late_renew_does_not_undo_a_later_one(subject: &Subject<imp
         if reply != Ok(Ownership::Held) {
             return Ok(());
         }
-        // The first renewal's ttl has ended by now, and that of the retry has not.
+        // At these times, the first renewal's ttl has ended, but the retry's ttl has not.
         for margin in [DELAY / 2, DELAY / 4, DELAY / 16] {
             sleep_until(sent + ttl - margin).await;
             let is_taken = matches!(second.try_acquire(&key, &new_token(), ttl).await, Ok(Some(_)));
@@ -109,9 +110,8 @@ pub(super) async fn a_late_renew_does_not_undo_a_later_one(subject: &Subject<imp
     try_join_all((1..=MAX_PAUSES).map(case)).await.map(drop)
 }
 
-/// Polls `call` until it is woken at its n-th await, and then runs `other`. `call` continues when
-/// that has ended, or after `patience`. Returns whether `call` got that far, and the output of
-/// `other`.
+/// Pauses `call` at its await number `awaits`, and runs `other`. Resumes `call` when `other` has
+/// finished, or after `patience`. Returns whether `call` was paused, and the output of `other`.
 async fn overtake<T>(
     call: impl Future,
     awaits: usize,
@@ -127,7 +127,7 @@ async fn overtake<T>(
     (was_paused, output)
 }
 
-/// Returns false if `call` ends before its n-th await.
+/// Polls `call` `awaits` times, and waits for its next wake-up. Returns false if it finishes first.
 async fn poll_until_woken<F: Future>(mut call: Pin<&mut MaybeDone<F>>, mut awaits: usize) -> bool {
     let counted = poll_fn(|context| {
         let Some(left) = awaits.checked_sub(1) else {
@@ -136,6 +136,7 @@ async fn poll_until_woken<F: Future>(mut call: Pin<&mut MaybeDone<F>>, mut await
         awaits = left;
         call.as_mut().poll(context).map(|()| false)
     });
-    // This gives the call a waker of its own, so that other futures of the task do not count.
+    // `FuturesUnordered` gives the call its own waker, so that wake-ups of other futures in this
+    // task are not counted.
     FuturesUnordered::from_iter([counted]).next().await == Some(true)
 }

@@ -15,7 +15,7 @@ const DURATION: Duration = Duration::from_secs(3);
 const MAX_ROUNDS: usize = 100;
 const RACERS: usize = 4;
 
-/// A former holder's call.
+/// A request of a former holder that arrives after the lock has changed hands.
 #[derive(Clone, Copy)]
 pub(super) enum Late {
     Release,

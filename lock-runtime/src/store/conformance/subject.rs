@@ -45,7 +45,7 @@ impl<S: LockStore> Subject<S> {
         }
     }
 
-    /// Returns by when a lock that gets this `ttl` now must have expired.
+    /// Returns the time by which a lock that is acquired now with `ttl` must have expired.
     pub(super) fn latest_expiry(&self, ttl: Duration) -> Instant {
         Instant::now() + ttl.max(self.min_ttl) + MAX_LATENESS
     }
@@ -105,7 +105,7 @@ pub(super) struct Client<S>(pub(super) Arc<S>);
 impl<S: LockStore> Client<S> {
     pub(super) async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Option<Fence>> {
         let mut reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
-        // On a busy machine, a short ttl may end between two steps of the call.
+        // Retry, because on a busy machine a short ttl may expire in the middle of the call.
         for _ in 0..3 {
             if reply.is_err() && ttl < LONG_TTL {
                 reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
