@@ -51,7 +51,7 @@ pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
     ])
 }
 
-/// Creates another replica for the example that runs in the process with the id `run`.
+/// Creates one replica. Replicas with the same `example` and `run` share their locks.
 ///
 /// # Errors
 /// Returns the same errors as [`replicas`].
@@ -59,7 +59,7 @@ pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Repl
     // `memory://name` is one store for all managers of this process that use the same name.
     let url = server().unwrap_or_else(|| format!("memory://{example}"));
     // Each run has its own namespace, so that two runs on one server do not interfere. A real
-    // service would use its name, so that all its processes share the locks.
+    // service would use a fixed namespace, such as its own name.
     let builder = LockManager::builder().url(url).namespace(format!("{example}-{run}:"));
     Ok(Replica {
         name,

@@ -98,7 +98,7 @@ fn transfer_loses_no_money() {
 }
 
 #[test]
-fn projector_leaders_take_turns() {
+fn projector_finishes_report_across_leader_changes() {
     let server = RedisServer::start();
     for url in [None, Some(server.url())] {
         let printed = output_of(PROJECTOR, url.as_deref());

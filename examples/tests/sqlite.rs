@@ -1,4 +1,4 @@
-//! The functions of the quickstart, unchanged, on the guide's store for SQLite.
+//! Runs the quickstart example on the SQLite store from the guide.
 
 #[path = "../src/bin/quickstart/conflict.rs"]
 mod conflict;

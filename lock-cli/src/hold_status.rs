@@ -45,15 +45,12 @@ impl Status {
         if let Some(hold_at_least) = hold_at_least {
             let left = hold_at_least.saturating_sub(held_for);
             let is_kept = if holders > 1 {
-                // With several holders, `remaining` may be another holder's ttl. So check only
-                // whether this holder's `hold_at_least` has time left.
+                // With several holders, `remaining` may belong to another holder, so ignore it.
                 !left.is_zero()
             } else {
-                // The lock counts as kept by `hold_at_least` in two cases:
-                // - `remaining > ttl`: only `hold_at_least` can extend a lease beyond one ttl.
-                // - `0 < left <= ttl`: this close to the end of `hold_at_least`, `remaining` does
-                //   not show whether the call has finished. Assume that it has, unless it is a
-                //   leader.
+                // Only `hold_at_least` can make `remaining` exceed the ttl. During the last ttl of
+                // `hold_at_least`, a finished call looks like a running one. Assume that it has
+                // finished, unless it is a leader.
                 remaining > ttl || (!left.is_zero() && left <= ttl && !is_leader)
             };
             if is_kept {
@@ -63,9 +60,8 @@ impl Status {
         if !is_leader {
             return Self::Held;
         }
-        // A healthy leader renews while at least half of its ttl remains, so less than a third
-        // means that it missed a renewal. A new lease is exempt: a lock that was granted to a
-        // waiter has a short ttl until its first renewal.
+        // A healthy leader always has at least half of its ttl left, so less than a third means a
+        // missed renewal. Ignore new leases, which may start with a shorter ttl.
         if remaining < ttl / 3 && held_for > ttl / 2 {
             Self::LeaderNotRenewing
         } else {
@@ -85,8 +81,8 @@ impl Status {
     }
 }
 
-/// Returns true if `holder` is a leader and `process` is waiting to succeed it. A candidate that
-/// waits behind a non-leader is not a standby, because the service then has no leader.
+/// Returns true if `process` is waiting to take over from `holder` as the leader. If `holder` is
+/// not a leader, it has no standbys.
 pub(crate) fn is_standby(holder: &Holder, process: &WaitingProcess) -> bool {
     // Redlock stores no details about waiting processes, so their owner is empty. Assume that they
     // are standbys, like most processes that wait for a leader's lock.
@@ -116,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn running_call_with_hold_at_least_counts_as_held() {
+    fn status_is_hold_at_least_only_after_call_finishes() {
         let status = |held_for, remaining, holders| status(false, Some(3_600), held_for, remaining, holders);
         assert_eq!(status(600, 3_000, 1), Status::HoldAtLeast);
         assert_eq!(status(3_590, 10, 1), Status::HoldAtLeast);

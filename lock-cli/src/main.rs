@@ -135,8 +135,8 @@ enum QueueChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Exit {
     Success,
-    /// The command found nothing to act on, the operator declined, or the lock is still held after
-    /// `release`. The exit code is 1.
+    /// The command changed nothing: there was no match, the operator declined, or `release` could
+    /// not free the lock. The exit code is 1.
     NothingDone,
 }
 

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_whole_seconds() {
+    fn durations_are_rounded_down_to_seconds() {
         assert_eq!(duration(Duration::from_millis(192_900)), "3m 12s");
         assert_eq!(duration(Duration::from_millis(900)), "0s");
     }

@@ -15,8 +15,8 @@ use crate::{CliError, Exit, QueueChange, confirm};
 
 /// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
-/// The maximum number of unfinished jobs listed per namespace and state. With one limit for all
-/// states, many due jobs could hide the delayed job that is blocking them.
+/// The maximum number of unfinished jobs listed per namespace and state. The limit is per state, so
+/// that many due jobs cannot hide the delayed job that blocks them.
 const JOBS_PER_STATE: u32 = 100;
 const COUNT_TITLES: [&str; 7] = [
     "NAMESPACE",

@@ -1,7 +1,7 @@
 //! Formats the server's URL without credentials, for messages and the web page.
 
-/// The query parameters that say which server and database a URL means. All others are left out,
-/// because they may be secret.
+/// The query parameters that identify the server and the database. All others are omitted, because
+/// they may be secret.
 const ADDRESS_PARAMETERS: [&str; 6] = ["service", "host", "hostaddr", "port", "dbname", "db"];
 
 /// Returns `url` without its user, its password and most of its query. Pass only a URL that the CLI
@@ -38,9 +38,8 @@ pub(crate) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String
         ("port", "PGPORT", hosts.contains(':')),
         ("dbname", "PGDATABASE", path.len() > 1),
     ] {
-        // Ignore the environment variable if `parameters` already contains `name` or `service`. A
-        // `service` counts because its service file takes precedence over `PGHOST`, `PGPORT` and
-        // `PGDATABASE`.
+        // Explicit parameters override environment variables. A `service` overrides all of them,
+        // because libpq reads the service file first.
         let is_set = parameters.iter().any(|(other, _)| [name, "service"].contains(other));
         if is_postgres && !is_in_address && !is_set {
             parameters.extend(variable(variable_name).map(|value| (name, value)));
@@ -59,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_keeps_address_and_loses_credentials() {
+    fn redacted_url_has_address_but_no_credentials() {
         for (url, name) in [
             ("redis://ann:secret@a:1/2", "redis://a:1/2"),
             ("redis://:sec@ret@a", "redis://a"),
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn environment_completes_only_postgres_urls() {
+    fn pg_variables_fill_in_missing_parts_of_postgres_url() {
         let name = |url| of(url, |variable| (variable != "PGSERVICE").then(|| variable.to_owned()));
         assert_eq!(name("postgres://?service=shop"), "postgres://?service=shop");
         assert_eq!(

@@ -24,9 +24,8 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
     };
     let own_key = held.holder.key().as_str();
     if yes && own_key != key {
-        // `key` includes the namespace: for example, `shop:1` was taken to mean the key `1` in the
-        // namespace `shop:`. That is only a guess, and `--yes` skips the prompt where the operator
-        // would confirm it, so refuse.
+        // `key` was interpreted as a namespace plus a key, such as `shop:` and `1` for `shop:1`.
+        // The operator must confirm that guess, so `--yes` is not allowed.
         return Err(CliError::Usage(format!(
             "{key:?} seems to start with a namespace, but with `--yes` you cannot confirm that guess; use `--namespace {:?} release {own_key:?}`",
             held.namespace
@@ -42,8 +41,8 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         eprintln!("the holder has already released {own_key:?}; nothing was done");
         return Ok(Exit::NothingDone);
     }
-    // Inspect the lock again, because an open tied transaction may still hold it. The first
-    // `inspect` could not show that: it reports a tie only after the lease has ended.
+    // An open tied transaction may still keep the lock held. `inspect` reports such a transaction
+    // only after the lease has ended, so inspect the lock again.
     if let Some(holder) = locks.inspect(key).await?
         && let Some(tie) = admin::open_tie(&holder)
     {

@@ -153,7 +153,7 @@ impl Site {
             // A user made a change during the read, so the data may be stale. Do not cache it.
             Ok(_) if changes != self.changes.load(Ordering::Relaxed) => Duration::ZERO,
             Ok(_) => MIN_INTERVAL.max((read_at - began) * 10),
-            // Retry soon: a failed read put no load on the backend.
+            // After an error, retry soon, even if the read was slow.
             Err(_) => MIN_INTERVAL,
         };
         self.state.send_replace(Some(PageState {

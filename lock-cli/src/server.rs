@@ -111,9 +111,8 @@ impl Server {
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
     ///
-    /// A nested namespace can be misreported, because locks are assigned to the namespaces found in
-    /// the first `FIRST_KEYS` keys where possible. If `a:` is found there and `a:b:` only later,
-    /// the locks of `a:b:` are reported under `a:`.
+    /// Nested namespaces can be misreported on large servers. If the first `FIRST_KEYS` keys reveal
+    /// `a:` but not `a:b:`, the locks of `a:b:` are reported under `a:`.
     pub(crate) async fn visit_held(
         &self,
         prefix: &str,
@@ -138,9 +137,8 @@ impl Server {
         };
         let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // `early` is the set of namespaces whose locks this first scan visits. It is `None` until
-        // the scan has read `FIRST_KEYS` keys, and does not change after that. The locks of
-        // namespaces that are found later are visited by the second scan below.
+        // `early` holds the namespaces found in the first `FIRST_KEYS` keys. This scan visits only
+        // their locks. A second scan below visits the namespaces that are found later.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await? {
             found.extend(page.namespaces);
@@ -159,9 +157,8 @@ impl Server {
                 locks.visit(page.names, &found).await?;
             }
         }
-        // Report an error only if its namespace is in `found`. `with_default` adds the default
-        // namespace even if the scan did not find it, and reading it fails if the database user has
-        // no permission for it.
+        // Ignore errors in namespaces that the scan did not find. The default namespace is always
+        // tried, and the database user may have no permission for it.
         let failure = found.iter().find_map(|namespace| locks.failures.remove(namespace));
         failure.map_or(Ok(()), |error| Err(error.into()))
     }
@@ -219,8 +216,8 @@ pub(crate) struct Candidate {
     pub(crate) locks: LockManager,
     pub(crate) namespace: String,
     pub(crate) key: Key,
-    /// False if this is the default namespace and the scan did not find it. Errors are then
-    /// ignored, because the database user may lack access to it.
+    /// False for the default namespace if the scan did not find it. Its errors are then ignored,
+    /// because the database user may have no permission for it.
     pub(crate) is_used: bool,
 }
 
@@ -262,9 +259,8 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Returns `found` plus the default namespace. The scan finds namespaces by their fencing tokens,
-/// which other lock libraries do not write. So it misses the default namespace if only those
-/// libraries use it.
+/// Returns `found` plus the default namespace. The scan cannot find a namespace that only other
+/// lock libraries use, because they write no fencing tokens.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()

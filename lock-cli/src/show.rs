@@ -95,9 +95,8 @@ pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: b
         }
         is_found = true;
     }
-    // If nothing was found and a read failed, return the error instead of reporting the key as
-    // free. Reads of jobs and dead letters are exempt (`is_required` is false), because the Redis
-    // user may lack permission for them. Their failures only cause the warning below.
+    // If a read failed and nothing was found, the key may not be free, so return the error.
+    // Failures to read jobs only cause a warning, because the user may have no permission for jobs.
     let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
     if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
         return Err(failures.swap_remove(index).1.into());

@@ -1,5 +1,5 @@
-//! Checks each member when the store is created, so that a mistake does not wait for a failover to
-//! show.
+//! Checks every etcd member when the store is created, so that configuration errors show up before
+//! a failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub(crate) async fn check_members(members: impl IntoIterator<Item = Members>) ->
     Ok(term.unwrap_or(0))
 }
 
-/// Returns `None` if the server tells its status only to the role `root`, as some versions do.
+/// Returns the member's status, or `None` if access is denied. Some etcd versions require `root`.
 async fn status(mut client: Client) -> Result<Option<StatusResponse>, etcd_client::Error> {
     match client.status().await {
         Err(error) if says(&error, "permission denied") => Ok(None),
@@ -67,7 +67,7 @@ async fn status(mut client: Client) -> Result<Option<StatusResponse>, etcd_clien
     }
 }
 
-/// See etcd issue 15247.
+/// Returns true if this version can revoke a lease that is still being renewed (etcd issue 15247).
 fn revokes_live_leases(version: &str) -> bool {
     let numbers: Vec<u32> = version
         .split(['.', '-'])

@@ -1,4 +1,4 @@
-//! Tells the errors that only an operator can fix from those that another attempt may not get.
+//! Classifies etcd errors as permanent (an operator must act) or temporary (a retry may succeed).
 
 use etcd_client::Error;
 use lock_runtime::store::StoreError;
@@ -6,8 +6,8 @@ use lock_runtime::store::StoreError;
 pub(crate) const OUTDATED_TOKEN: &str = "revision of auth store is old";
 const LOG_IN: &str = "pass the right user and password with `ConnectOptions::with_user`";
 
-/// Parts of etcd's messages, each with its cure. etcd's own client also goes by the message,
-/// because the gRPC codes are ambiguous (`rpctypes/error.go`).
+/// Substrings of etcd's permanent errors, each with advice on how to fix it. The gRPC status codes
+/// are ambiguous, so etcd's own client also matches on messages (`rpctypes/error.go`).
 const CURES: [(&str, &str); 4] = [
     (
         "database space exceeded",
@@ -37,7 +37,7 @@ pub(crate) fn classify(error: Error) -> StoreError {
         Error::GRpcStatus(status) => match CURES.iter().find(|(text, _)| status.message().contains(text)) {
             Some((_, cure)) => StoreError::permanent(format!("{}; {cure}", status.message())),
             None => {
-                // The client's own text is a dump of the status, and leaves out its cause.
+                // Build the message here, because etcd-client's message omits the root cause.
                 let cause = std::iter::successors(std::error::Error::source(status), |cause| cause.source()).last();
                 let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
                 StoreError::new(format!("a request to etcd failed: {}{cause}", status.message()))

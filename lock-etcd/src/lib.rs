@@ -11,6 +11,6 @@ mod error;
 mod members;
 mod store;
 
-/// The client library, for its [`ConnectOptions`](etcd_client::ConnectOptions).
+/// The etcd client library, re-exported for [`ConnectOptions`](etcd_client::ConnectOptions).
 pub use etcd_client;
 pub use store::EtcdStore;

@@ -1,7 +1,7 @@
 //! Sends each request to one member of the cluster, and to the next if that one fails or is slow.
 //!
-//! etcd-client's own load balancer picks members at random, so with one of three cut off, a third
-//! of all requests would fail.
+//! etcd-client's own load balancer is not used, because it picks members at random. With one of
+//! three members down, a third of all requests would fail.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,16 +15,16 @@ use tokio::time::timeout;
 
 use crate::error::{OUTDATED_TOKEN, classify, says};
 
-/// A request without a reply is also sent to the next member after this time. The manager
-/// waits twice as long for a release.
+/// How long to wait for a reply before also sending the request to the next member. This is half of
+/// the time that the manager waits for a release.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// How often a connection with open requests is checked. etcd closes connections that check more
-/// often than every 5 s (`--grpc-keepalive-min-time`).
+/// The keep-alive interval of a connection with open requests. etcd closes connections that ping
+/// more often than every 5 s (`--grpc-keepalive-min-time`).
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// How long such a check, or a connect, may take.
+/// The timeout for connecting, and for a keep-alive ping.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// A request is sent this often at most, or once to each member. It goes round more than once,
-/// because members drop what they get during an election.
+/// The maximum number of attempts per request, unless the cluster has more members than this. A
+/// member may be tried twice, because members drop requests during an election.
 const MAX_ATTEMPTS: usize = 6;
 
 pub(crate) struct Members {
@@ -39,7 +39,7 @@ pub(crate) struct Members {
 impl Members {
     pub(crate) fn new(endpoints: &[String], options: ConnectOptions) -> Self {
         let options = options
-            // Otherwise a member that is cut off keeps requests and watches waiting.
+            // Make a member without a leader reject requests instead of letting them hang.
             .with_require_leader(true)
             .with_keep_alive(PING_INTERVAL, CONNECTION_TIMEOUT)
             .with_keep_alive_while_idle(false)
@@ -60,8 +60,10 @@ impl Members {
         }
     }
 
-    /// Returns the first success, the first permanent error, or else the last error. `request` may
-    /// take effect on several members, in any order, also after this method has returned.
+    /// Sends `request` to the members in turn, until it succeeds or fails permanently. If all
+    /// attempts fail, returns the last error.
+    ///
+    /// Several copies of the request may take effect, in any order, even after this method returns.
     pub(crate) async fn send<T, F>(&self, request: impl Fn(Client) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, etcd_client::Error>>,
@@ -71,8 +73,8 @@ impl Members {
             let connect = || Client::connect([endpoint], Some(self.options.clone()));
             let client = client.get_or_try_init(connect).await?;
             let mut reply = request(client.clone()).await;
-            // Each change of a user or a role outdates all JWTs. The client renews only expired
-            // ones.
+            // Changing any user or role invalidates all JWTs. The client refreshes its token only
+            // on expiry, so refresh it here.
             if reply.as_ref().is_err_and(|error| says(error, OUTDATED_TOKEN)) {
                 client.refresh_token().await?;
                 reply = request(client.clone()).await;
@@ -99,7 +101,7 @@ impl Members {
                 Ok(None) => return Err(last_error),
                 Err(_is_slow) => {}
             }
-            // Other requests need not wait for this one to find a member.
+            // The preferred member is slow or has failed, so let other requests start with the next.
             let _ = (self.preferred).compare_exchange(first, (first + 1) % count, Ordering::Relaxed, Ordering::Relaxed);
         }
     }

@@ -20,35 +20,36 @@ use crate::error::{classify, says, was_rejected};
 use crate::members::Members;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A lease's id is random but for its *label*: the requested ttl in seconds, and the low bits of
-/// the Raft term. A lease is kept alive only while its label is current, and is otherwise replaced.
+/// The bits of a lease id that hold its *label*: the requested ttl in seconds, and the low bits of
+/// the Raft term. The other bits are random. A renewal replaces the lease if the label is outdated:
 ///
-/// - etcd may grant more than was requested, so its own record does not show a change of the ttl.
-/// - A leader that was paused can revoke the leases that have expired in its view, although its
-///   successor has renewed them (seen on 3.5.16 and 3.5.30). It does not know those of later terms.
+/// - The ttl is needed to detect a changed ttl, because etcd may grant more than was requested.
+/// - The term is needed because a paused former leader can revoke leases that its successor has
+///   renewed (seen on 3.5.16 and 3.5.30). It cannot revoke leases that were created in a later term.
 const LABEL_MASK: i64 = 0xFF_FFFF;
-/// The part of the label that holds the ttl. A lease with a longer one is always replaced.
+/// The bits of the label that hold the ttl. If the ttl does not fit, each renewal replaces the lease.
 const TTL_MASK: i64 = 0xFFFF;
 
 /// Locks in an etcd cluster, for
 /// [`LockManagerBuilder::store`](lock_runtime::LockManagerBuilder::store). Cheap to clone.
 ///
-/// Its connections run on the runtime of its first request, so leave that request to the manager.
+/// Do not call the store's methods directly. Its connections run on the runtime that sends the
+/// first request, which should be the manager's.
 #[derive(Clone)]
 pub struct EtcdStore {
     members: Arc<Members>,
     /// The Raft term of the last reply.
     term: Arc<AtomicU64>,
-    /// How many calls of `released` wait for each key. Such a key is probably held.
+    /// The number of `released` calls that are watching each key. A watched key is probably held.
     watched: Arc<Mutex<HashMap<String, usize>>>,
 }
 
 impl EtcdStore {
     /// Connects to a cluster. List the URL of each member, such as `http://etcd-1:2379`, so that
-    /// the store can leave one that fails.
+    /// the store can fail over to another member.
     ///
-    /// `options` has the user, the password and the TLS settings. The store sets those for
-    /// keep-alive, the connect timeout, the refresh of tokens and `require_leader` itself.
+    /// Use `options` for the user, the password and TLS. The store overrides the options for
+    /// keep-alive, the connect timeout, token refresh and `require_leader`.
     ///
     /// ```no_run
     /// # async fn example(password: &str) -> Result<(), Box<dyn std::error::Error>> {
@@ -74,14 +75,14 @@ impl EtcdStore {
     ) -> Result<Self, StoreError> {
         let endpoints: Vec<_> = endpoints.into_iter().map(Into::into).collect();
         let options = options.unwrap_or_default();
-        // These clients belong to the caller's runtime, so they are not kept.
+        // Check with temporary clients, because a client is bound to the runtime that creates it.
         let each_member = |endpoint| Members::new(std::slice::from_ref(endpoint), options.clone());
         let term = check_members(endpoints.iter().map(each_member)).await?;
         Ok(Self::new(Members::new(&endpoints, options), term))
     }
 
-    /// Uses the application's client. Prefer [`connect`](Self::connect): this client's requests
-    /// wait if its runtime is blocked, and some go to a member that is down.
+    /// Uses the application's client. Prefer [`connect`](Self::connect): a shared client stalls if
+    /// the application's runtime is blocked, and sends some requests to members that are down.
     ///
     /// Create the client with `with_require_leader(true)`, `with_keep_alive`,
     /// `with_connect_timeout` and, if it has a user, `with_auto_token_refresh(true)`.
@@ -109,8 +110,8 @@ impl EtcdStore {
         }
     }
 
-    /// Revokes a lease that has no key any more. Otherwise etcd would have to expire it, which it
-    /// does for at most 1,000 leases a second.
+    /// Revokes an unused lease in the background. Unused leases could otherwise pile up, because
+    /// etcd expires at most 1,000 leases per second.
     fn revoke(&self, lease: i64) {
         let members = Arc::clone(&self.members);
         tokio::spawn(async move {
@@ -120,7 +121,7 @@ impl EtcdStore {
                     _ => Ok(()),
                 }
             });
-            // If this fails, the lease expires.
+            // Errors can be ignored, because the lease eventually expires.
             drop(timeout(REVOKE_TIMEOUT, revoke).await);
         });
     }
@@ -129,8 +130,8 @@ impl EtcdStore {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads a key, and returns the Raft term too. The read is linearizable, so a member that is
-    /// cut off does not answer it.
+    /// Returns a key and the current Raft term. The read is linearizable, so a partitioned member
+    /// cannot return stale data.
     async fn get(&self, key: &str) -> Result<(Option<KeyValue>, u64), StoreError> {
         let get = |mut client: Client| async move { client.get(key, None).await };
         let mut reply = self.members.send(get).await?;
@@ -143,8 +144,8 @@ impl EtcdStore {
         term
     }
 
-    /// Writes the key with a new lease if `condition` holds. Returns the key as it is afterwards,
-    /// and whether it has that lease.
+    /// Writes the key with a new lease if `condition` holds. Returns the key's resulting state, and
+    /// whether the key is attached to the new lease.
     async fn put_if(
         &self,
         condition: Compare,
@@ -153,7 +154,7 @@ impl EtcdStore {
         ttl: Duration,
     ) -> Result<(Option<KeyValue>, bool), StoreError> {
         let grant = |mut client: Client| async move {
-            // Each `RandomState` has its own keys, which come from the operating system.
+            // `RandomState` provides random bits without an extra dependency.
             let random = (RandomState::new().hash_one(()) >> 1).cast_signed();
             let id = random & !LABEL_MASK | label(self.term.load(Ordering::Relaxed), ttl);
             client
@@ -172,14 +173,15 @@ impl EtcdStore {
         let send = |mut client: Client| async move {
             copies.fetch_add(1, Ordering::Relaxed);
             match client.txn(write.clone()).await {
-                // The lease has expired on the way, so the caller starts again.
+                // The lease expired before the write arrived. `None` makes the caller retry.
                 Err(error) if says(&error, "lease not found") => Ok(None),
                 reply => reply.map(|reply| value_read(&reply)),
             }
         };
         let held = self.members.send(send).await?;
         let is_written = held.as_ref().is_some_and(|held| held.lease() == lease);
-        // Another copy of the write may still use the lease, and a repeated call would rely on it.
+        // Revoke the unused lease only if the write was sent once. A delayed copy of the write
+        // could still attach the key to this lease.
         if !is_written && copies.load(Ordering::Relaxed) == 1 {
             self.revoke(lease);
         }
@@ -188,8 +190,8 @@ impl EtcdStore {
 
     /// Moves a key to a new lease. Returns false if the key has changed since it was read.
     async fn replace_lease(&self, held: &KeyValue, key: &str, token: &str, ttl: Duration) -> Result<bool, StoreError> {
-        // The new lease starts before the write. So a late write must fail, or it would replace a
-        // lease that ends later.
+        // Write only if the key is unchanged. Otherwise a delayed write could replace a newer lease
+        // with one that expires sooner.
         let is_unchanged = Compare::mod_revision(key, CompareOp::Equal, held.mod_revision());
         let (_, is_replaced) = self.put_if(is_unchanged, key, token, ttl).await?;
         if is_replaced {
@@ -198,8 +200,8 @@ impl EtcdStore {
         Ok(is_replaced)
     }
 
-    /// Returns false if the lease has ended. This writes nothing, and if it arrives late, it only
-    /// extends the lock.
+    /// Extends a lease, and returns false if it has ended. A delayed request is harmless, because
+    /// it can only extend the lock.
     async fn keep_alive(&self, lease: i64) -> Result<bool, StoreError> {
         let keep_alive = |mut client: Client| async move {
             match client.lease_keep_alive(lease).await {
@@ -214,14 +216,14 @@ impl EtcdStore {
 impl LockStore for EtcdStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
         let is_other = |held: &KeyValue| held.value() != token.as_bytes();
-        // A waiter reads first, so that its polls write nothing.
+        // If the key is probably held, read it first, so that polling waiters cause no writes.
         if self.watched().contains_key(key) && self.get(key).await?.0.as_ref().is_some_and(is_other) {
             return Ok(None);
         }
         loop {
             let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
             if let (Some(held), _) = self.put_if(is_free, key, token, ttl).await? {
-                // A new lease does not change this revision.
+                // The fencing token is `create_revision`, which stays the same across renewals.
                 return Ok((!is_other(&held)).then(|| Fence::new(held.create_revision().unsigned_abs())));
             }
         }
@@ -240,7 +242,8 @@ impl LockStore for EtcdStore {
                     return Ok(Ownership::Held);
                 }
             } else if kept_alive == Some(lease) {
-                // Only this second read shows that the leader of the lease's term has renewed it.
+                // The read after the keep-alive shows the same Raft term, so the current leader has
+                // confirmed the renewal.
                 return Ok(Ownership::Held);
             } else {
                 kept_alive = self.keep_alive(lease).await?.then_some(lease);
@@ -253,7 +256,8 @@ impl LockStore for EtcdStore {
         let delete = Txn::new()
             .when([is_held])
             .and_then([read(key), TxnOp::delete(key, None)]);
-        // The copies of this request that may have deleted the key without saying so.
+        // `unanswered` counts the copies of this request that got no reply, and so may have deleted
+        // the key.
         let (delete, unanswered) = (&delete.or_else([read(key)]), &AtomicU32::new(0));
         let send = |mut client: Client| async move {
             unanswered.fetch_add(1, Ordering::Relaxed);
@@ -282,7 +286,7 @@ impl LockStore for EtcdStore {
         };
         let lease = held.lease();
         let time_to_live = |mut client: Client| async move { client.lease_time_to_live(lease, None).await };
-        // It is negative if the lease has just ended, or the key has none.
+        // etcd returns a negative ttl if the lease has just ended, or if the key has no lease.
         let seconds = self.members.send(time_to_live).await?.ttl();
         let remaining = Duration::from_secs(seconds.try_into().unwrap_or(0));
         Ok(Some(LockRecord::new(String::from_utf8_lossy(held.value()), remaining)))
@@ -327,7 +331,7 @@ impl fmt::Debug for EtcdStore {
     }
 }
 
-/// Counts a key as watched until it is dropped.
+/// A guard that keeps a key in `EtcdStore::watched`.
 struct Watching<'a>(&'a EtcdStore, &'a str);
 
 impl<'a> Watching<'a> {
@@ -360,7 +364,7 @@ fn read(key: &str) -> TxnOp {
     TxnOp::get(key, None)
 }
 
-/// Returns what the `read` of a transaction has found.
+/// Returns the key that the transaction's `read` operation found, if any.
 fn value_read(reply: &TxnResponse) -> Option<KeyValue> {
     reply.op_responses().into_iter().find_map(|reply| match reply {
         TxnOpResponse::Get(mut found) => found.take_kvs().pop(),

@@ -1,7 +1,7 @@
-//! Five processes contend for locks while one member after the other is killed, paused or cut off,
-//! the leader moves, and requests are delayed. Two of the processes are 40 ms away.
+//! Five processes contend for locks while etcd members are killed, paused or partitioned, the
+//! leader changes, and requests are delayed. Two of the processes have a 40 ms round-trip time.
 //!
-//! It runs for `LOCK_TESTS_SECONDS`. `cargo xtask etcd --minutes 10` sets that.
+//! `LOCK_TESTS_SECONDS` sets the duration. `cargo xtask etcd --minutes 10` sets that variable.
 
 #![allow(
     clippy::unwrap_used,
@@ -21,8 +21,8 @@ use lock_tests::etcd::{EtcdCluster, url};
 use lock_tests::process::{self, Owned};
 use lock_tests::{Proxy, contest, eventually_blocking};
 
-/// The ttl of the leases that must never be lost. Those of the contest are shorter than an
-/// election.
+/// The ttl of the leases that must survive every fault. The contended leases have a shorter ttl,
+/// and may expire during an election.
 const TTL: Duration = Duration::from_secs(10);
 const FAULTS: usize = 5;
 
@@ -86,7 +86,7 @@ fn supervise() {
                 cluster.restart(victim);
             }
             1 => {
-                // For long enough that all leases expire in the leader's view.
+                // Pause the leader for longer than the ttl, so that it considers all leases expired.
                 cluster.process(leader).pause();
                 sleep(TTL + length / 5);
                 cluster.process(leader).resume();

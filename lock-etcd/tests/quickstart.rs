@@ -1,5 +1,4 @@
-//! The functions of the quickstart, unchanged, on etcd. They have a cluster to themselves,
-//! because their calls must overlap within 200 ms.
+//! Runs the quickstart example on etcd.
 
 #[path = "../../examples/src/bin/quickstart/conflict.rs"]
 mod conflict;
@@ -27,7 +26,7 @@ async fn quickstart_runs_on_etcd() -> Result<(), Failure> {
     let replica = async |name| -> Result<_, Failure> {
         let store = EtcdStore::connect(cluster.endpoints(), None).await?;
         let locks = LockManager::builder().store(store).owner(name).connect().await?;
-        // The first requests open connections, and are slow.
+        // Warm up the connections, because the example uses short ttls.
         locks.lock(name).acquire().await?.release().await?;
         Ok(Replica { name, locks })
     };

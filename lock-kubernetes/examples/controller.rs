@@ -1,4 +1,4 @@
-//! A controller of which only one replica reconciles. Start it twice, and stop the leader.
+//! A controller in which only the leader reconciles. Start two, and stop the leader to see a failover.
 //!
 //! It uses `KUBECONFIG`, or its service account in a pod. `role.yaml` has the permissions it needs.
 
@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    // Without a subscriber, nobody sees why a replica cannot become the leader.
+    // Log warnings, which explain why a replica cannot become the leader.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut terminate = signal(SignalKind::terminate())?;
 
@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Stands for your `kube::runtime::Controller`.
+/// A placeholder for your `kube::runtime::Controller`.
 async fn reconcile(lease: &Lease) {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;

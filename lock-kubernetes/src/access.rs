@@ -1,6 +1,6 @@
 //! Decides whether a denied request means a missing permission or a server that is still starting.
 //!
-//! A server that has just started accepts requests before it has loaded the Roles, and denies them.
+//! A server that has just started denies all requests until it has loaded the RBAC Roles.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

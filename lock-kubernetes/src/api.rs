@@ -180,7 +180,7 @@ impl Api {
         let date = head.headers.get(DATE).and_then(|date| date.to_str().ok());
         let response = Response {
             status: head.status,
-            // A proxy's error page is not JSON. Its status code says enough.
+            // A proxy's error page is not JSON, so ignore parse errors and use the status code.
             body: serde_json::from_slice(&body).unwrap_or_default(),
             date: date.and_then(|date| unix_seconds(httpdate::parse_http_date(date).ok()?)),
         };

@@ -1,8 +1,8 @@
 //! Deletes the Leases that this crate has created, once nobody holds them.
 //!
-//! A periodic sweep deletes them, not the release, because a crashed holder never releases its
-//! Lease. Also, fencing tokens are derived from the API server's clock. If a Lease were deleted too
-//! soon, an API server with a slow clock could recreate it with a smaller token.
+//! Leases are deleted by a periodic sweep instead of on release, for two reasons. A crashed holder
+//! never releases its Lease. And a Lease that is recreated too soon could get a smaller fencing
+//! token, because tokens are derived from the API server's clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,9 +21,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// High enough to delete Leases as fast as one manager can create them.
 const CONCURRENT_DELETES: usize = 64;
-/// How many Leases may be created since the last successful sweep before a failed sweep logs a
-/// warning. Leader election uses only one Lease and stays below this limit, so it can run without
-/// the `delete` permission and get no warnings.
+/// A failed sweep logs a warning only once this many Leases have been created. Leader election uses
+/// a single Lease, so it causes no warnings even without the `delete` permission.
 const TOLERATED_LEASES: u32 = 10;
 
 /// Tells the cleanup task when a Lease is created or released.

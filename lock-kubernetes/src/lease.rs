@@ -1,7 +1,8 @@
 //! A Lease: who holds it, when it expires, and its fencing token.
 //!
-//! All times here are whole Unix seconds on the API server's clock. `renewTime` comes from the
-//! holder's clock, so it is written for other clients and never compared with a clock.
+//! All times here are whole Unix seconds on the API server's clock. The exception is `renewTime`,
+//! which uses the holder's clock. It is written only for other clients, and never decides an
+//! expiry.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -25,16 +26,14 @@ const TOKEN: &str = "distributed-lock/token";
 /// computed from the copy, because client-go (the Kubernetes client for Go) may overwrite the field
 /// itself.
 const DURATION: &str = "distributed-lock/duration";
-/// The annotation with a copy of our holder's `renewTime`. The API server records in
-/// `managedFields` when each field was written. Only this library writes the annotation, so the
-/// time recorded for it is our last renewal.
+/// The annotation with a copy of our `renewTime`. Only this library writes it, so its write time in
+/// `managedFields` is the time of our last renewal, by the API server's clock.
 const RENEWED: &str = "distributed-lock/renewed";
-/// The time of the last acquire, which forms the high digits of the fencing token. It never
-/// decreases.
+/// The annotation with the time of the last acquire, which never decreases. It forms the high
+/// digits of the fencing token.
 const EPOCH: &str = "distributed-lock/epoch";
 /// The annotation with a hash of the Lease's state, and the time at which a client saw that state.
-/// If the Lease has no `managedFields` to show when it was last renewed, this time counts as the
-/// last renewal, for as long as the hash still matches.
+/// It is a fallback for the time of the last renewal if the Lease has no `managedFields`.
 const OBSERVED: &str = "distributed-lock/observed";
 /// The annotation that shows operators the lock's key.
 const KEY: &str = "distributed-lock/key";
@@ -143,9 +142,8 @@ impl Lease {
         match (self.holder(), self.holder_identity()) {
             (Some(holder), Some(_)) if holder == token => Ownership::Held,
             (Some(holder), _) if holder != token => Ownership::Taken,
-            // Either there is no holder, or the `TOKEN` annotation still has our token but
-            // `holderIdentity` is empty. The second case also counts as lost, because another
-            // client may have held the Lease in the meantime.
+            // If `holderIdentity` was cleared, the lease is lost even if `TOKEN` is still ours:
+            // another client may have held the Lease in the meantime.
             _ => Ownership::Missing,
         }
     }
@@ -185,8 +183,8 @@ impl Lease {
         matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
-    /// Returns the latest write time in `managedFields`. An entry counts only if `owns` returns
-    /// true for its `fieldsV1`, the set of fields that the entry's writer owns.
+    /// Returns when certain fields were last written, according to `managedFields`. `owns` selects
+    /// the entries by their set of fields (`fieldsV1`).
     fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
         let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
         let times = entries

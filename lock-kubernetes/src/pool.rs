@@ -20,8 +20,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// server a TLS handshake.
 const ROUNDS: [u32; 5] = [1, 2, 4, 8, 16];
 const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
-/// Each probe delays the next series of rounds by this much, which limits the rate of probes to a
-/// slow or hung server. It exceeds `ROUND_TIMEOUT`, so that two series do not overlap.
+/// The cooldown that each probe adds. It limits the rate of probes to a slow server. It must exceed
+/// `ROUND_TIMEOUT`, so that only one task sends probes at a time.
 const COOLDOWN_PER_PROBE: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]

@@ -116,9 +116,8 @@ impl LeaseStore {
             let Some(mut lease) = current else {
                 return Ok((Ownership::Missing, None));
             };
-            // `sent` is the `renewTime` of our last write, which was rejected as a conflict. If the
-            // Lease has that time, the write succeeded after all: kube resends a write after a 504,
-            // and the copy can conflict with the original.
+            // If the Lease has the `renewTime` that we just sent, our write succeeded despite the
+            // conflict. kube resends a write after a 504, and the copy conflicts with the original.
             if sent.is_some() && sent.as_deref() == lease.renew_time() {
                 return Ok((Ownership::Held, Some(lease)));
             }
@@ -156,9 +155,8 @@ impl LockStore for LeaseStore {
                     lease.observe(now);
                     api.put(&lease).await?;
                 }
-                // Another claim holds the lock, so the caller may wait for a long time as a
-                // standby. Check now that it has permission to update the Lease. Otherwise a
-                // missing permission would show up only when the standby has to take over.
+                // The caller may now wait for a long time. Check its `update` permission now, so
+                // that a missing permission does not first show up during a failover.
                 api.check_update(&lease).await?;
                 return Ok(None);
             }
@@ -168,9 +166,8 @@ impl LockStore for LeaseStore {
             };
             if is_new {
                 self.0.activity.record_creation();
-                // Acquire again if the Lease's epoch, the timestamp in its fencing token, is older
-                // than the reply (`now`). While our request was in flight, another process may have
-                // created and deleted this Lease, and got a larger token than ours.
+                // If the creation was slow, another process may have created and deleted this Lease
+                // meanwhile, with a larger fencing token. Acquire again to get a current token.
                 if written.epoch() < now {
                     continue;
                 }

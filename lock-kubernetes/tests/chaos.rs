@@ -1,7 +1,7 @@
 //! Five processes contend for Leases while they are killed and paused and the API server restarts.
-//! Their clocks are up to 2.5 hours apart, and two of them are 40 ms away.
+//! Their clocks differ by up to 2.5 hours, and two of them have a 40 ms round-trip time.
 //!
-//! It runs for `LOCK_TESTS_SECONDS`. `cargo xtask kubernetes --minutes 10` sets that.
+//! `LOCK_TESTS_SECONDS` sets the duration. `cargo xtask kubernetes --minutes 10` sets that variable.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,8 +19,8 @@ use lock_tests::kubernetes::ApiServer;
 use lock_tests::process::{self, Owned};
 use lock_tests::{Proxy, contest, eventually_blocking};
 
-/// The clock offsets in seconds. None is an hour behind, because the server's certificate would not
-/// be valid yet.
+/// The clock offset of each process, in seconds. A clock that is an hour behind would reject the
+/// server's certificate as not yet valid.
 const CLOCK_OFFSETS: [i64; 5] = [-1_800, 1_800, 0, 3_600, 7_200];
 
 fn main() {

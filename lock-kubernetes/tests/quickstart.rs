@@ -1,5 +1,4 @@
-//! The functions of the quickstart, unchanged, on Kubernetes. They have an API server to themselves,
-//! because their calls must overlap within 200 ms.
+//! Runs the quickstart example on Kubernetes.
 
 #[path = "../../examples/src/bin/quickstart/conflict.rs"]
 mod conflict;
@@ -30,7 +29,7 @@ async fn quickstart_runs_on_kubernetes() -> Result<(), Failure> {
         let config = kube::Config::from_custom_kubeconfig(config, &Default::default()).await?;
         let store = LeaseStore::new(config.try_into()?, "default");
         let locks = LockManager::builder().store(store).owner(name).connect().await?;
-        // The first requests open connections, and are slow.
+        // Warm up the connections, because the example uses short ttls.
         locks.lock(name).acquire().await?.release().await?;
         Ok(Replica { name, locks })
     };

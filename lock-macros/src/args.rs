@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn metavariable_is_parsed_like_its_value() {
+    fn option_values_from_macro_rules_arguments_are_parsed() {
         let key = grouped(quote!("k"));
         let ttl = grouped(grouped(quote!("10s")));
         let renew = grouped(quote!(false));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn only_string_literal_is_template() {
+    fn key_is_template_only_if_it_is_string_literal() {
         for tokens in [
             quote!(("k")),
             quote!(concat!("a", "b")),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn option_with_invalid_value_counts_as_given() {
+    fn option_with_invalid_value_is_not_treated_as_missing() {
         let (args, messages) = read(quote!(key = 7, ttl = "soon"));
         assert!(args.keys.is_empty() && args.ttl.is_none());
         assert!(args.has("key") && args.has("ttl") && !args.has("renew"));
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn every_listed_option_is_known() {
+    fn parser_recognizes_every_name_in_options_list() {
         for option in OPTIONS {
             let name = Ident::parse_any.parse_str(option).expect("an identifier");
             let (_, messages) = read(quote!(#name = 1 + 1));
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn only_key_error_suggests_quotes() {
+    fn hint_to_quote_template_appears_only_for_key() {
         says(quote!(key = order:<id>), "a template needs quotes");
         assert!(!message(quote!(ttl = "1s" "2s")).contains("a template needs quotes"));
     }

@@ -250,7 +250,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
         "keys" => args.key_list.is_some(),
         "on_conflict" => args.policy() == Policy::Queue,
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
-        // `permits = 1` admits one holder, so `once` and `"queue"` accept it.
+        // `permits = 1` is an exclusive lock, so it can be combined with `once` and `"queue"`.
         "permits" => args
             .permits
             .as_ref()
@@ -309,8 +309,7 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
 }
 
 /// Parses a key template and resolves its placeholders. `used` lists the variables that appear in
-/// the attribute's options. It helps to decide whether `{id}` is a mistyped placeholder or a Redis
-/// Cluster hash tag.
+/// the attribute's options.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
         errors.over(
@@ -388,8 +387,7 @@ mod tests {
             quote!(key = "k", on_conflict = "retry", wait = "1s", backoff = "1ms..1ms"),
             quote!(key = "k", on_lost = "abort", compensate = undo(id)),
             quote!(key = "k", on_lost = "continue"),
-            // The braces are Redis hash tags: they name no parameter, or one that a placeholder or
-            // another option uses.
+            // These braces are valid Redis Cluster hash tags, not mistyped placeholders.
             quote!(key = "{shop}:<id>"),
             quote!(key = "{id}:<id>", error = refuse),
             quote!(key = "{type}:<id>", manager = r#type.locks),
@@ -607,7 +605,7 @@ mod tests {
         }
     }
 
-    /// Other errors in such a function are not reported.
+    /// Both functions also lack a return type, which must not be reported as a second error.
     #[test]
     fn const_or_variadic_function_causes_only_one_error() {
         one(
@@ -635,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn parameter_in_braces_is_rejected() {
+    fn placeholder_written_with_braces_is_rejected() {
         for (key, written, suggestion) in [
             ("order:{id}", "`{id}`", "write `<id>`"),
             ("order:${id}", "`${id}`", "write `<id>`"),
@@ -648,7 +646,7 @@ mod tests {
             one(&messages, written);
             one(&messages, suggestion);
         }
-        // The compensation uses `id`, but the key is still the same for all calls.
+        // This key has no placeholder, so `{id}` is a mistake even though `compensate` uses `id`.
         one(
             &options(quote!(key = "order:{id}", compensate = undo(id))),
             "write `<id>`",

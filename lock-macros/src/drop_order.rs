@@ -63,8 +63,8 @@ fn is_named(typed: &PatType, name: &Ident) -> bool {
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // Remove lint attributes such as `#[allow]` from the parameter. They apply to its original
-    // pattern, which `destructure_parameters` moves into a `let` together with these attributes.
+    // Lint attributes such as `#[allow]` belong to the original pattern, so
+    // `destructure_parameters` puts them on its `let` instead.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed

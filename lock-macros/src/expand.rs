@@ -163,9 +163,8 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
-    // Use the variables `__once` and `__fingerprint`, which the generated code has set earlier. The
-    // user's expressions cannot be evaluated here, because they may use parameters that have
-    // already moved into the body.
+    // Use the variables `__once` and `__fingerprint` instead of the user's expressions, whose
+    // parameters may already have moved into the body.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
@@ -305,8 +304,7 @@ fn set_manager(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
 /// Generates the expression that creates the `Call`, such as
 /// `call::<Ret>(&const { CallOptions::retry().site(..) })`.
 ///
-/// The return type `Ret` is named only once. If it does not suit the `on_conflict` policy, the user
-/// then gets only one compile error.
+/// `Ret` appears only once, so that an unsupported return type causes only one compile error.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {
@@ -559,7 +557,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         let (min, max) = (constant(min), constant(max));
         quote_spanned!(mixed_site()=> backoff(#min, #max))
     });
-    // `"queue"` allows `permits = 1`, but the jobs of a key must run one after the other.
+    // Ignore `permits` for jobs. It can only be 1 there, and a job needs an exclusive lock.
     let permits = options.permits.as_ref().filter(|_| plan.queue.is_none());
     let permits = permits.and_then(|permits| {
         let permits = match permits {

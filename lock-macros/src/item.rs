@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn non_function_item_is_rejected_by_kind() {
+    fn error_for_non_function_names_kind_of_item() {
         for (item, name) in [
             (
                 quote!(
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_function_is_not_reported_as_other_item() {
+    fn incomplete_function_is_not_reported_as_non_function() {
         for item in [quote!(async fn), quote!(pub fn), quote!(unsafe fn ship()->)] {
             let messages = function(item);
             assert!(
@@ -340,7 +340,7 @@ mod tests {
             struct A;
         ));
         one(&function(quote!(#wrong_item)), "a struct");
-        // Groups with delimiters are not opened.
+        // Only invisible groups are unwrapped, not braces or parentheses.
         let braces = Group::new(
             Delimiter::Brace,
             quote!(

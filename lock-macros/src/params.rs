@@ -132,17 +132,14 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
 fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other_macros: bool) -> ParamKind {
     let bindings = patterns::bindings(pat);
     let complete = match passing {
-        // Return `Some` to keep the pattern in the signature. The parameter is a reference, so it
-        // does not matter whether it is dropped before or after the lock is released.
+        // Dropping a reference has no effect, so its pattern can stay in the signature.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // No other macro needs the pattern in the signature, so destructure in the body. The whole
-        // value is then dropped with the body, before the lock is released.
+        // No other macro needs the pattern, so destructure it in the body.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // If `complete` is `None`, the pattern is normally destructured in the body. But if another
-    // macro uses one of its names (`is_used`), keep it in the signature, where that macro can see
-    // the name. The parts skipped by `..` or `_` are then dropped only after the lock is released.
+    // A pattern must stay in the signature if another attribute macro uses one of its variables, as
+    // in `#[instrument(fields(order = id))]`. Its unbound parts may then outlive the lock.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {

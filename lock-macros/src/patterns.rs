@@ -58,8 +58,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
             hidden.push(name);
             true
         }
-        // A name binds the whole value, unless it has `ref` or may be a constant. In
-        // `name @ pattern` (`subpat`), the name is always a variable.
+        // A name takes ownership of the whole value, unless it has `ref` or is a constant. The name
+        // in `name @ pattern` is never a constant.
         Pat::Ident(pat) => pat.by_ref.is_none() && (pat.subpat.is_some() || !may_be_constant(&pat.ident)),
         // The function does not drop the value behind a `&`, so a `_` inside needs no name.
         Pat::Reference(_) => true,

@@ -53,8 +53,8 @@ fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStre
 /// Returns the parameter `name`, with a span that points errors at the template literal.
 ///
 /// The span keeps the parameter's hygiene, so that a template inside `macro_rules!` can use a
-/// parameter passed to that macro. If two parameters have this name, the literal's hygiene selects
-/// one.
+/// parameter passed to that macro. If two parameters have this name, the one that is visible where
+/// the template was written is used.
 fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
     let mut matches = item.bindings().filter(|binding| plain(binding) == name);
     let mut binding = matches.next()?.clone();

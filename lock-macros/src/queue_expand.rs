@@ -59,7 +59,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
     }
 }
 
-/// Output: `.formerly(&["shop::send"])`
+/// Generates the call `.formerly(&["shop::send"])`.
 ///
 /// `Function::formerly` panics at compile time if `paths` contains the function's current path.
 /// `span` makes that error point at the user's `formerly` option.
@@ -69,7 +69,8 @@ fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     Some(quote_spanned!(span=> .formerly(&[#(#paths),*])))
 }
 
-/// Output: `parameter::<String>("note").aliases(&["memo"]).default(<String as Default>::default)`
+/// Generates the description of a stored parameter, such as
+/// `parameter::<String>("note").aliases(&["memo"]).default(<String as Default>::default)`.
 fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
     let Stored { ty, aliases, .. } = stored;
     let name = plain(&stored.name);
@@ -111,10 +112,9 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// A bare name resolves only to a free function. So the attribute on an associated function causes
-/// a compile error, which points at `"queue"`. But if a free function has the same name as the
-/// associated one, the code compiles: the worker then calls that free function, and reports an
-/// error at run time.
+/// A bare name cannot refer to an associated function, so using `"queue"` on one is a compile
+/// error. The exception is if a free function has the same name. The worker then calls the free
+/// function, and reports an error at run time.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let arguments: Vec<TokenStream> = (0..queue.arguments.len())
         .map(|position| mixed(&format!("__arg{position}")))

@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn suggestions_read_as_prose() {
+    fn suggestion_names_closest_match_and_lists_candidates() {
         assert_eq!(
             suggest("tll", "options are", ["key", "ttl"]),
             ": did you mean `ttl`? The options are `key` and `ttl`"
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_read_as_prose() {
+    fn names_are_joined_as_english_list() {
         assert_eq!(list([]), "");
         assert_eq!(list(["a"]), "`a`");
         assert_eq!(list(["a", "b", "c"]), "`a`, `b` and `c`");

@@ -1,4 +1,4 @@
-//! Small questions about Rust syntax that several parsers ask.
+//! Syntax helpers shared by the parsers.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use syn::ext::IdentExt;

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_and_placeholders_alternate() {
+    fn template_is_split_into_literals_and_placeholders() {
         let parts = parse("order:<id>/x:<name>").unwrap();
         let [
             Part::Literal(a),

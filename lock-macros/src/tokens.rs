@@ -64,7 +64,7 @@ pub(crate) fn replace_content(original: &Group, content: TokenStream) -> Group {
     group(original.delimiter(), original.span(), content)
 }
 
-/// Output: `Duration::new(10, 0)`
+/// Generates a constant expression such as `Duration::new(10, 0)`.
 pub(crate) fn constant(duration: Duration) -> TokenStream {
     let secs = Literal::u64_unsuffixed(duration.as_secs());
     let nanos = Literal::u32_unsuffixed(duration.subsec_nanos());

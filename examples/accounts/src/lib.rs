@@ -36,13 +36,13 @@ pub async fn book(db: &mut PgConnection, customer: i64, cents: i64) -> sqlx::Res
 pub const BOOKINGS: &str =
     "CREATE TABLE IF NOT EXISTS bookings (receipt bigserial PRIMARY KEY, customer bigint, cents bigint)";
 
-/// Ends when the service may stop: after SIGTERM, once no locked body runs any more.
+/// Waits for SIGTERM, and then for the locked functions that are still running.
 pub async fn shutdown(locks: LockManager) {
     match signal(SignalKind::terminate()) {
         Ok(mut sigterm) => drop(sigterm.recv().await),
         Err(error) => tracing::error!(%error, "cannot listen for SIGTERM"),
     }
-    // The load balancer needs a moment to notice.
+    // Give the load balancer time to stop sending requests.
     tokio::time::sleep(Duration::from_secs(2)).await;
     locks.shutdown(Duration::from_secs(20)).await;
 }

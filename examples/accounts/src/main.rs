@@ -24,8 +24,8 @@ enum BankError {
     Database(#[from] sqlx::Error),
 }
 
-/// The tie decides whether the commit succeeds, so the body can safely continue after a lost lease.
-/// The function then returns the result of the commit.
+/// A tied transaction cannot commit after another caller has acquired the lock, so the body can
+/// safely continue after a lost lease.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
 async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
     let mut tx = TiedTransaction::begin(pool).await?;

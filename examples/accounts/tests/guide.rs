@@ -1,4 +1,4 @@
-//! The sqlx and diesel-async code of `guide::protecting_data`. A `tidy` test compares the two.
+//! The database code of `guide::protecting_data`. A `tidy` test checks that the guide matches it.
 
 use accounts::Error;
 use diesel::sql_types::Text;
@@ -94,7 +94,7 @@ async fn add_note(pool: &PgPool, id: i64, note: &str) -> Result<(), Box<dyn std:
 }
 
 #[tokio::test]
-async fn fencing_token_rejects_write_after_later_holder() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn write_with_stale_fencing_token_is_rejected() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let server = PostgresServer::start();
     server.sql("SET ROLE shop; CREATE TABLE orders AS SELECT 42::bigint id, ''::text notes, 0::bigint fence");
     let pool = PgPool::connect(&server.url()).await?;

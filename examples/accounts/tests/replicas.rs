@@ -86,7 +86,7 @@ fn paused_replica_does_not_double_spend() {
     );
     expect("C transfers 50 from 3 to 2", c.post("/transfer/3/2/50"), "200 OK");
     a.signal("-CONT");
-    // The server has closed A's connection, because its transaction was idle for one TTL.
+    // PostgreSQL has closed A's connection, because its transaction was idle for a whole ttl.
     expect("A resumes", late, "500 Internal Server Error");
     let balances = server.sql("SELECT array_agg(balance ORDER BY id) FROM accounts");
     println!("balances: {balances}");
@@ -104,7 +104,7 @@ fn eventually(what: &str, condition: impl Fn() -> bool) {
 #[test]
 fn leader_records_total_and_standby_takes_over() {
     let server = PostgresServer::start();
-    // The parameters are those of a hosting provider's URL.
+    // Hosting providers often add these parameters to the URL.
     let url = format!(
         "{}?sslmode=prefer&channel_binding=prefer&connect_timeout=10&pgbouncer=true",
         server.url()

@@ -1,5 +1,5 @@
-//! Startup and shutdown of the `orders` example. The shutdown order is the interesting part: a
-//! deploy fails no requests and leaves no locks behind.
+//! Startup and shutdown of the `orders` example. The shutdown steps are ordered so that a deploy
+//! fails no requests and leaves no locks behind.
 
 mod error_response;
 mod metrics;
@@ -47,7 +47,7 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     println!("listening on http://{}", listener.local_addr()?);
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let http = axum::serve(listener, routes.with_state(shop.clone()))
-        // Also shut down if the sender is dropped, because no signal can arrive after that.
+        // A dropped sender also starts the shutdown.
         .with_graceful_shutdown(async { drop(http_stops.await) });
     let http = tokio::spawn(http.into_future());
 
@@ -77,14 +77,14 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     // that this one does not finish.
     drop(stop_worker);
     worker.await??;
-    // Shut down the locks last. Only work that has exceeded its grace period still holds a lock,
-    // and it loses its lease.
+    // Shut down the lock manager last. Any work that still holds a lock has exceeded its grace
+    // period, and now loses its lease.
     locks.shutdown(Duration::ZERO).await;
     println!("every lock is released");
     Ok(())
 }
 
-/// Retries when the lock server is unreachable or the lease was lost.
+/// Counts orders forever, and starts again after a lock error.
 async fn keep_counting(shop: Shop) {
     loop {
         let Err(error) = shop.keep_counting().await;

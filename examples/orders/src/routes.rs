@@ -59,8 +59,7 @@ async fn cancel(State(shop): State<Shop>, Path(id): Path<u64>) -> Result<StatusC
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// It is not an error if another replica is already counting, but there is no number to return
-/// either.
+/// Responds with 202 and no count if another replica is already counting.
 async fn take_stock(State(shop): State<Shop>) -> Result<Result<Json<Stock>, StatusCode>, ShopFailure> {
     let shipped = shop.take_stock().await?;
     Ok(shipped
@@ -68,8 +67,7 @@ async fn take_stock(State(shop): State<Shop>) -> Result<Result<Json<Stock>, Stat
         .ok_or(StatusCode::ACCEPTED))
 }
 
-/// The request's work is already done, so the request succeeds even if the email cannot be
-/// enqueued.
+/// Emails the customer. A failure is only logged, because the order has already been changed.
 async fn tell(shop: &Shop, id: u64, news: &str) {
     if let Err(error) = tell_customer(shop, id, news.to_owned()).await {
         eprintln!("the customer of order {id} gets no mail ({news}): {error}");

@@ -16,9 +16,8 @@ use tokio::time::sleep;
 
 /// How far each replica's clock is behind the first replica's clock.
 const CLOCKS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(600)];
-/// How long the first replica works before it dies. Here its call is dropped, which releases the
-/// lock immediately. The lock of a killed process stays held until its TTL expires, 30 s by
-/// default.
+/// How long the first replica works before it dies. The example drops its call, which releases the
+/// lock immediately. A killed process would keep the lock until the ttl expires.
 const DEATH: Duration = Duration::from_millis(100);
 
 static BEGUN: Notify = Notify::const_new();

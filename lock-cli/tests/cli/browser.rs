@@ -1,4 +1,4 @@
-//! A headless Chromium that a test owns.
+//! Starts a headless Chromium for a test.
 
 use std::fs;
 use std::process::Stdio;
@@ -14,13 +14,13 @@ use tempfile::TempDir;
 pub(crate) struct Browser {
     pub(crate) client: Client,
     _driver: Piped,
-    /// Started by the test, because a killed driver would leave its own browser running.
+    /// The test starts Chromium itself. If chromedriver started it, it would outlive the driver.
     _chromium: Owned,
     _profile: TempDir,
 }
 
 impl Browser {
-    /// `light` or `dark`: the colours that the user prefers.
+    /// `colours` is the preferred colour scheme: `light` or `dark`.
     pub(crate) async fn start(width: u32, height: u32, colours: &str) -> Browser {
         let profile = tempfile::tempdir().unwrap();
         let mut chromium = command(find_program("chromium").expect("`cargo xtask ci` installs chromium"));
@@ -47,7 +47,7 @@ impl Browser {
             .arg(format!("--window-size={width},{height}"))
             .arg(format!("--user-data-dir={}", profile.path().display()));
         if rustix::process::geteuid().is_root() {
-            // Chromium does not start as root without it.
+            // Chromium refuses to run as root with its sandbox enabled.
             chromium.arg("--no-sandbox");
         }
         chromium.arg("about:blank").stdout(Stdio::null()).stderr(Stdio::null());
@@ -60,8 +60,7 @@ impl Browser {
             !address.is_empty()
         });
 
-        // With port 0, the driver takes a port that is free on ::1, and ends if 127.0.0.1 has that
-        // one in use.
+        // Avoid port 0: chromedriver would pick a port that is free on IPv6 but may be in use on IPv4.
         let port = unused_port();
         let mut driver = command("chromedriver");
         driver.arg(format!("--port={port}")).stderr(Stdio::null());

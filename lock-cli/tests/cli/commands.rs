@@ -1,4 +1,4 @@
-//! `list`, `release`, `forget`, `watch` and `queue`, and the exit codes.
+//! Tests of the commands `list`, `release`, `forget`, `watch` and `queue`, and of the exit codes.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{ChildStdout, Stdio};
@@ -96,7 +96,7 @@ async fn list_covers_all_namespaces_unless_one_is_named() {
     let none = run(&url, &["list", "--namespace", "elsewhere:"]);
     assert_eq!(none.code, 0);
     assert!(none.errors.contains("in the namespace \"elsewhere:\""), "{none:?}");
-    // Without the colon this is another namespace, in which every lock would seem free.
+    // `shop` is a typo for `shop:`. The CLI must reject it instead of reporting the lock as free.
     let wrong = run(&url, &["--namespace", "shop", "release", "job", "--yes"]);
     assert!(
         wrong.code == 2 && wrong.errors.contains("did you mean \"shop:\"?"),
@@ -130,7 +130,7 @@ async fn unrelated_redis_strings_are_not_treated_as_locks() {
         server.cli(&["SET", &format!("session:{number}"), "a text of the application"]);
     }
     let mut guards = Vec::new();
-    // The second namespace begins with the first one.
+    // `lock:shop:` is nested in `lock:`.
     for (namespace, key) in [("lock:", "one"), ("lock:shop:", "two"), ("", "three")] {
         let builder = LockManager::builder().url(&url).namespace(namespace);
         let locks = builder.connect().await.unwrap();
@@ -197,7 +197,7 @@ async fn list_filters_by_prefix_and_age_oldest_first() {
     let mut guards = Vec::new();
     for key in ["order:c", "order:a", "order:b", "other"] {
         guards.push(locks.lock(key).acquire().await.unwrap());
-        // The stored time has whole milliseconds.
+        // Acquisition times are stored in milliseconds, so sleep to give each lock a different time.
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let listed = run(&server.url(), &["list", "order:"]);
@@ -329,7 +329,7 @@ async fn release_names_holder_and_asks_for_confirmation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_spares_holder_that_acquired_during_prompt() {
+async fn release_does_nothing_if_holder_changes_during_prompt() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let shown = locks.lock("job").acquire().await.unwrap();
@@ -340,11 +340,11 @@ async fn release_spares_holder_that_acquired_during_prompt() {
     assert!(locks.inspect("job").await.unwrap().is_some());
 }
 
-/// A command that waits for the answer in a terminal.
+/// A CLI process that is waiting at a confirmation prompt.
 struct Prompt {
     program: Owned,
     question: String,
-    /// Open, so that the program can continue writing.
+    /// Keeps the pipe open, so that the program can continue writing.
     _output: BufReader<ChildStdout>,
 }
 
@@ -375,7 +375,7 @@ impl Prompt {
     }
 }
 
-/// Runs the program in a terminal, by `script` (util-linux).
+/// Runs the CLI in a pseudo-terminal, using `script` from util-linux.
 fn in_terminal(url: &str, arguments: &str) -> Owned {
     let program = format!("{} {arguments}", env!("CARGO_BIN_EXE_distributed-lock"));
     let mut script = command("script");
@@ -413,7 +413,7 @@ async fn watch_redraws_oldest_locks_in_a_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queue_counts_retries_cancels_and_purges_jobs() {
+async fn queue_command_shows_retries_cancels_and_purges_dead_letters() {
     let server = RedisServer::start();
     let (url, locks) = (server.url(), LockManager::connect(server.url()).await.unwrap());
     let tickets = [
@@ -446,7 +446,7 @@ async fn queue_counts_retries_cancels_and_purges_jobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn purge_spares_job_that_died_during_prompt() {
+async fn purge_keeps_dead_letter_created_during_prompt() {
     let (server, database) = (RedisServer::start(), TestDatabase::new());
     for url in [server.url(), database.url()] {
         let locks = LockManager::connect(&url).await.unwrap();
@@ -475,7 +475,7 @@ async fn worker_logs_which_operator_retried_a_job() {
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     eventually_blocking("a worker has logged it", TIMEOUT, || {
-        // A message may be lost before the worker listens.
+        // Repeat the command, because the worker misses notifications until it has subscribed.
         run(&server.url(), &["queue", "retry", &ticket.to_string()]);
         let change = format!("alice@{host}: 1 retried");
         !traces.events(|event| event.fields.say(&change)).is_empty()

@@ -33,7 +33,7 @@ fn serve_url(url: &str, more: &[&str]) -> Served {
     }
 }
 
-/// What the page shows.
+/// Returns the visible text of the page.
 async fn text(page: &Client) -> String {
     let body = page.find(Locator::Css("body")).await.unwrap();
     body.text().await.unwrap()
@@ -104,7 +104,8 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
     }
 }
 
-/// Waits until the item of the lock `key` contains `what`. Returns its text, and its text in red.
+/// Waits until the entry for the lock `key` contains `what`. Returns the entry's whole text, and
+/// the part that is highlighted in red.
 async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, String) {
     let script = "const item = [...document.querySelectorAll('#locks li')].find(item => item.firstChild.textContent === arguments[0]);
         return [item?.innerText ?? '', [...item?.querySelectorAll('.alarm') ?? []].map(part => part.textContent).join('')]";
@@ -193,7 +194,7 @@ async fn page_highlights_stuck_locks_but_not_healthy_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn page_warns_of_leader_that_stopped_renewing() {
     let server = RedisServer::start();
-    // What a leader with a ttl of one day leaves behind, 23 hours after it was killed.
+    // Simulate a leader with a ttl of one day that was killed 23 hours ago.
     let value = "00000000-0000-4000-8000-000000000000 web-1\tproject [leader ttl_ms=86400000]\t1000";
     server.cli(&["SET", "lock:projector", value, "PX", "3600000"]);
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);

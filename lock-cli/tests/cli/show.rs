@@ -1,4 +1,4 @@
-//! `distributed-lock show` and `queue`: whether something has run, and why a key is stuck.
+//! Tests of `distributed-lock show` and `queue`: cached results, jobs, leaders and open ties.
 
 use std::error::Error;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
     ticket
 }
 
-/// Enqueues a job that fails once, and then holds up its key for an hour.
+/// Enqueues a job that fails once, and then blocks later jobs for its key for an hour.
 async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
     let ticket = enqueue(locks, id).await;
@@ -48,14 +48,14 @@ async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     ticket
 }
 
-/// The only object that `show --json` prints.
+/// Runs `show --json`, and parses its output.
 fn shown(url: &str, key: &str) -> Value {
     let output = run(url, &["show", key, "--json"]);
     assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
     serde_json::from_str(&output.output).unwrap()
 }
 
-/// Seconds from `earlier` to `later`, which are less than two days apart.
+/// Returns the seconds between two timestamps, which must be on the same day or consecutive days.
 fn seconds_between(earlier: &Value, later: &Value) -> u64 {
     let parts = |time: &Value| {
         let (day, time) = time.as_str().unwrap().split_once('T').unwrap();
@@ -139,7 +139,7 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
 }
 
 async fn check_periodic_job(fixture: &Fixture) {
-    // So long that no second tick is due during the test.
+    // The period is so long that the job runs only once during the test.
     const PERIOD: Duration = Duration::from_secs(100 * 365 * DAY.as_secs());
     let (url, locks) = (fixture.url(), fixture.manager());
     let job = spawn(locks.lock("sweep").every(PERIOD, |_| async { Ok::<_, String>(()) }));
@@ -194,7 +194,7 @@ async fn check_leader_and_hold_at_least(fixture: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_explains_a_key_on_every_topology() {
+async fn show_reports_holders_results_and_jobs_on_every_topology() {
     each_topology(Duration::ZERO, async |fixture| {
         check_leader_and_hold_at_least(&fixture).await;
         if fixture.name() != Topology::Redlock.name() {
@@ -208,7 +208,7 @@ async fn show_explains_a_key_on_every_topology() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn show_lists_failing_job_first_in_long_queue() {
-    // More than the Redis script walks in one call.
+    // This is more jobs than the Redis script reads in one call.
     const BEHIND: usize = 2_100;
     for fixture in [Fixture::redis().await, Fixture::postgres().await] {
         let (url, locks) = (fixture.url(), fixture.manager());
@@ -255,7 +255,7 @@ async fn show_omits_cache_time_if_record_lacks_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_reports_parts_without_read_permission() {
+async fn show_warns_about_data_it_may_not_read() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     failing_job(&locks, 7).await;
@@ -277,14 +277,14 @@ async fn show_reports_parts_without_read_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn show_and_release_name_open_tied_transaction() {
+async fn show_and_release_report_open_tied_transaction() {
     let fixture = Fixture::postgres().await;
     let (url, locks) = (fixture.url(), fixture.manager());
     let guard = locks.lock("a").ttl(DAY).acquire().await.unwrap();
     let (transaction, pid) = tied_transaction(url, guard.lease()).await;
     assert_eq!(shown(url, "a")["status"], "held");
     let named = format!("an open tied transaction (pid {pid})");
-    // The first release ends the lease, and the second one finds it ended.
+    // `release` must name the transaction both before and after the lease has ended.
     for _ in 0..2 {
         let output = run(url, &["release", "a", "--yes"]);
         assert!(

@@ -22,7 +22,7 @@ pub(crate) fn program(url: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// The locks of a replica with the owner label `web-1`.
+/// Connects a manager with the owner label `web-1`.
 pub(crate) async fn web_1(server: &RedisServer) -> LockManager {
     let builder = LockManager::builder().url(server.url()).owner("web-1");
     builder.connect().await.unwrap()
@@ -37,7 +37,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// The first line with this text, without repeated spaces.
+    /// Returns the first line that contains `text`, with repeated spaces collapsed.
     pub(crate) fn line(&self, text: &str) -> String {
         let line = self.output.lines().find(|line| line.contains(text));
         let line = line.unwrap_or_else(|| panic!("no {text:?} in {self:?}"));
@@ -64,7 +64,7 @@ async fn send_mail(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>,
     Err(format!("the mail server refuses {id}").into())
 }
 
-/// Enqueues a job, which fails when a worker runs it.
+/// Creates a dead letter, by enqueuing a job and letting it fail.
 pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
     let Ok(Outcome::Queued(ticket)) = send_mail(locks, id).await else {

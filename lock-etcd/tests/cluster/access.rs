@@ -10,7 +10,7 @@ use lock_tests::traces::Traces;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn login_needs_password_and_permission_and_renews_auth_token() {
+async fn authentication_works_with_simple_and_jwt_tokens() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, "the key that signs tokens").unwrap();
     log_in_with("--auth-token=simple").await;
@@ -55,7 +55,7 @@ async fn log_in_with(tokens: &str) {
     let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
     cluster.etcdctl("--user=root:root role grant-permission shop readwrite lock:b");
     locks.lock("b").run(async {}).await.unwrap();
-    // A restart invalidates a simple token.
+    // A restart invalidates auth tokens of the type `simple`, so the client must log in again.
     cluster.restart(0);
     cluster.until_healthy();
     guard.extend().await.unwrap();
@@ -115,7 +115,7 @@ async fn old_server_version_causes_warning() {
 }
 
 #[tokio::test]
-async fn invalid_endpoints_fail_connect() {
+async fn connect_fails_with_invalid_endpoints() {
     let closed = format!("http://127.0.0.1:{}", unused_port());
     let connect = async |endpoints: &[&str]| EtcdStore::connect(endpoints.to_vec(), None).await.unwrap_err();
     assert_says(&connect(&[]).await, "is empty");

@@ -33,8 +33,7 @@ async fn calls_and_leases_survive_failure_of_connected_member() {
     }
 }
 
-/// A paused leader revokes its leases only if it wins a race, so this test revokes the lease
-/// itself.
+/// A former leader only sometimes revokes its old leases, so the test revokes the lease itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_survives_revocation_by_former_leader() {
     let mut cluster = EtcdCluster::start(3, &[]);
@@ -47,7 +46,7 @@ async fn lock_survives_revocation_by_former_leader() {
     cluster.until_healthy();
     assert_eq!(store.renew("a", "token", LONG).await.unwrap(), Ownership::Held);
     let mut client = Client::connect(cluster.endpoints(), None).await.unwrap();
-    // The store may have revoked it already.
+    // Ignore the result, because the store may already have revoked the old lease.
     drop(client.lease_revoke(known_to_leader).await);
     assert!(store.inspect("a").await.unwrap().is_some());
 }
@@ -63,7 +62,7 @@ async fn release_reports_missing_lock_although_member_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn isolated_member_confirms_no_renewal() {
+async fn renewal_through_partitioned_member_fails() {
     let cluster = EtcdCluster::start(3, &[]);
     let leader = cluster.leader();
     let store = EtcdStore::connect([&cluster.endpoints()[leader]], None).await.unwrap();
@@ -72,9 +71,9 @@ async fn isolated_member_confirms_no_renewal() {
     store.renew("a", "token", LONG).await.unwrap_err();
 }
 
-/// The delayed request is the one that moves the key to a lease with the new ttl.
+/// Changing the ttl makes the renewal write the key with a new lease. The test delays that write.
 #[tokio::test(flavor = "multi_thread")]
-async fn late_renewal_does_not_shorten_later_one() {
+async fn delayed_renewal_does_not_shorten_lease() {
     let cluster = EtcdCluster::start(1, &[]);
     let proxies = proxies(&cluster);
     let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);
@@ -90,15 +89,15 @@ async fn late_renewal_does_not_shorten_later_one() {
     };
     let (late, sent) = tokio::join!(delayed.renew("a", "the token", LONG), overtake);
     assert_eq!(late.unwrap(), Ownership::Held);
-    // etcd reports whole seconds.
+    // Add a second, because etcd rounds the remaining time down.
     let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + Duration::from_secs(1);
     assert!(remaining + sent.elapsed() >= LONG, "{remaining:?}");
 }
 
-/// A delayed duplicate of the request may create the lock after the call was refused. A retried
-/// call would then find that lock, so its lease must stay.
+/// A delayed duplicate of a refused acquire may still create the lock. A retry would then find that
+/// it holds the lock, so the duplicate's lease must not be revoked.
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_acquire_keeps_lease_for_its_delayed_duplicate() {
+async fn refused_acquire_keeps_etcd_lease_if_request_was_resent() {
     let cluster = EtcdCluster::start(1, &[]);
     let proxies = [(); 2].map(|()| Proxy::to_port(cluster.ports()[0]));
     let (delayed, direct) = (store_behind(&proxies).await, store(&cluster).await);

@@ -1,4 +1,4 @@
-//! Conformance, the cost of calls, and what operators see.
+//! Tests of conformance, of the number of requests per call, and of inspecting locks.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use lock_tests::{drop_at_each_await, eventually, poll_until, until_renewed};
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_member_conforms_with_existing_client() {
+async fn store_from_existing_client_passes_conformance_suite() {
     let cluster = EtcdCluster::start(1, &[]);
     let connect = async || EtcdStore::from_client(Client::connect(cluster.endpoints(), None).await.unwrap()).await;
     check(async || connect().await.unwrap()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_members_conform() {
+async fn three_member_cluster_passes_conformance_suite() {
     let (cluster, mut first) = (EtcdCluster::start(3, &[]), 0);
     let connect = async || {
         let mut endpoints = cluster.endpoints();
@@ -30,7 +30,7 @@ async fn three_members_conform() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_with_long_election_timeout_conforms_given_its_min_ttl() {
+async fn conformance_suite_passes_with_long_election_timeout() {
     let cluster = EtcdCluster::start(1, &["--election-timeout=10000"]);
     check_with_min_ttl(Duration::from_secs(15), async || store(&cluster).await)
         .await
@@ -61,7 +61,7 @@ async fn renewals_and_waiting_calls_write_nothing() {
     .await;
 }
 
-/// A busy machine can only add time, so one quick round is enough.
+/// Each measurement is retried, because a busy machine can slow it down.
 #[tokio::test(flavor = "multi_thread")]
 async fn call_and_takeover_each_take_three_round_trips() {
     const RTT: Duration = Duration::from_millis(200);
@@ -78,7 +78,7 @@ async fn call_and_takeover_each_take_three_round_trips() {
     let watchers = || cluster.metric(0, "etcd_debugging_mvcc_watcher_total").unwrap();
     eventually("a takeover takes less than four round trips", TIMEOUT, async || {
         let guard = holder.lock("held").acquire().await.unwrap();
-        // Without the watch, this call would not poll again in time.
+        // The backoff is so long that only the watch can wake this waiter in time.
         let mut waiter = Box::pin(
             other
                 .lock("held")

@@ -9,8 +9,8 @@ use serde_json::json;
 
 use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 
-/// Tries to acquire `key` with a new store each time, as a CronJob would. Returns the time of the
-/// grant.
+/// Retries until it acquires `key`, and returns when that happened. Each attempt uses a new store,
+/// as a CronJob would.
 async fn take_over(namespace: &Namespace, key: &str) -> Instant {
     let is_granted = async || {
         let fence = namespace.store().await.try_acquire(key, "next", LONG_TTL).await;
@@ -36,7 +36,7 @@ async fn foreign_lease_expires_after_duration_despite_skewed_renew_time() {
         });
         let written = Instant::now();
         namespace.kubectl_with(&["create", "-f-"], &lease.to_string());
-        // The store adds 2 s for a scheduler that has lost its connection.
+        // The store waits 2 s longer for another client's Lease (`FOREIGN_MARGIN`).
         assert!(take_over(&namespace, name).await >= written + secs(3 + 2));
     }
 }
@@ -58,9 +58,9 @@ async fn lease_without_managed_fields_expires_only_when_abandoned() {
     assert!(take_over(&namespace, "a").await >= renewed + secs(3));
 }
 
-/// The patch is what a kube-scheduler writes when it stops, even after it has lost the Lease.
+/// A stopping kube-scheduler clears `holderIdentity`, even if it no longer holds the Lease.
 #[tokio::test(flavor = "multi_thread")]
-async fn stray_release_by_other_client_admits_no_second_holder() {
+async fn lock_stays_held_if_other_client_clears_holder() {
     let namespace = Namespace::new();
     let (holder, other) = (namespace.store().await, namespace.store().await);
     let stray_release = json!({ "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } });
@@ -82,7 +82,7 @@ async fn stray_release_by_other_client_admits_no_second_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stray_release_after_merged_field_managers_keeps_lease_held() {
+async fn cleared_lease_keeps_expiry_after_managed_fields_are_merged() {
     let namespace = Namespace::new();
     let (holder, other) = (namespace.store().await, namespace.store().await);
     holder.try_acquire("a", "token", secs(60)).await.unwrap().unwrap();
@@ -106,9 +106,9 @@ async fn stray_release_after_merged_field_managers_keeps_lease_held() {
     assert!(record.remaining + renewed.elapsed() >= secs(60), "{record:?}");
 }
 
-/// A Lease has such a time after the server's clock was set back.
+/// A renewal time can be in the future if the API server's clock was set back.
 #[tokio::test(flavor = "multi_thread")]
-async fn lease_renewed_in_future_expires_after_its_duration() {
+async fn lease_with_future_timestamp_expires_after_its_duration() {
     let namespace = Namespace::new();
     namespace
         .store()

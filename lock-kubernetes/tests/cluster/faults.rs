@@ -1,4 +1,4 @@
-//! Slow, repeated and refused requests, crowds, and callers that are dropped.
+//! Tests with slow, duplicated and denied requests, high contention, and cancelled callers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +17,8 @@ fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
 }
 
-/// Races `slow` against `fast`: the store that `slow` gets holds its first write back until `fast`
-/// has ended. `edit` may change the Lease in the response to that write.
+/// Runs `slow` with a store whose first write is delayed until `fast` has finished. `edit` may
+/// change the Lease in the response to that write.
 async fn with_delayed_write<S, F>(
     namespace: &Namespace,
     edit: fn(&mut serde_json::Value),
@@ -51,8 +51,8 @@ async fn with_delayed_write<S, F>(
     })
 }
 
-/// A starting server denies requests for a moment, and a permanent error would end every waiting
-/// call. A test could miss that moment, so this one removes the permission instead.
+/// A starting API server briefly denies requests, which must not fail waiting calls. That window is
+/// hard to hit, so the test removes the permission instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn denial_is_temporary_after_earlier_success_or_outage() {
     let namespace = Namespace::new();
@@ -80,7 +80,7 @@ async fn denial_is_temporary_after_earlier_success_or_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_renewal_does_not_shorten_later_one() {
+async fn delayed_renewal_does_not_shorten_lease() {
     let namespace = Namespace::new();
     let direct = namespace.store().await;
     direct.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
@@ -93,15 +93,15 @@ async fn late_renewal_does_not_shorten_later_one() {
     };
     let (late, sent) = with_delayed_write(&namespace, |_| {}, renew, overtake).await;
     assert_eq!(late.unwrap(), Ownership::Held);
-    // The API server's clock has whole seconds.
+    // Add a second, because the API server's timestamps are rounded down.
     let remaining = direct.inspect("a").await.unwrap().unwrap().remaining + secs(1);
     assert!(remaining + sent.elapsed() >= LONG_TTL, "{remaining:?}");
 }
 
-/// An admission webhook delays a creation after its `creationTimestamp` is set. This test can only
-/// delay the request, so it backdates the timestamp in the response.
+/// Simulates an admission webhook that delays a creation after `creationTimestamp` is set. The test
+/// delays the request, and backdates the timestamp in the response.
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_creation_gets_higher_fence_than_intervening_lease() {
+async fn fencing_token_increases_despite_slow_lease_creation() {
     let namespace = Namespace::new();
     let backdate =
         |lease: &mut serde_json::Value| lease["metadata"]["creationTimestamp"] = "2020-01-01T00:00:00Z".into();
@@ -118,7 +118,7 @@ async fn slow_creation_gets_higher_fence_than_intervening_lease() {
 
 /// By default, kube sends a request again after a 504.
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicated_write_counts_once() {
+async fn renew_and_release_succeed_if_request_is_duplicated() {
     let namespace = Namespace::new();
     let repeat = async |real: kube::Client, request: Request| {
         let (head, body) = request.into_parts();
@@ -143,7 +143,7 @@ async fn duplicated_write_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ended_or_refused_watch_is_error_and_not_release() {
+async fn closed_or_denied_watch_returns_error() {
     let namespace = Namespace::new();
     namespace
         .store()
@@ -193,7 +193,7 @@ async fn undeletable_lease_does_not_stop_cleanup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn distant_crowd_has_one_winner_and_dropped_call_leaves_no_lock() {
+async fn contended_lock_has_one_holder_and_dropped_call_releases_it() {
     let namespace = Namespace::new();
     let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
     let (store, _) = namespace

@@ -52,7 +52,7 @@ async fn unusual_keys_map_to_distinct_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acquire_takes_two_requests_and_renew_or_release_one() {
+async fn acquire_sends_two_requests_and_renew_and_release_send_one() {
     let namespace = Namespace::new();
     let (store, requests) = namespace.store_with(&namespace.server.admin_config("")).await;
     let methods = || {

@@ -14,7 +14,7 @@ use crate::support::{API_TIMEOUT, Namespace, client, manager, secs};
 const ROLE: &str = include_str!("../../examples/role.yaml");
 const VERBS: &str = "get, create, update, watch";
 
-/// Applies the example's Role without one verb, or without its `resourceNames`.
+/// Applies the example's Role without `missing`, a verb or `resourceNames`. Returns the kubeconfig.
 fn account_without(namespace: &Namespace, missing: &str) -> PathBuf {
     let verbs: Vec<_> = VERBS.split(", ").filter(|verb| *verb != missing).collect();
     let role = ROLE.replace(VERBS, &verbs.join(", "));
@@ -103,7 +103,7 @@ async fn missing_permission_error_suggests_command_that_grants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_reports_missing_permission_with_advice_for_its_account() {
+async fn standby_without_permission_gets_error_with_working_advice() {
     let namespace = Namespace::new();
     let _guard = namespace
         .manager("leader")
@@ -200,7 +200,7 @@ async fn errors_explain_bad_namespace_or_token() {
 }
 
 #[test]
-fn readme_shows_tested_role() {
+fn readme_role_matches_example_role() {
     let rule = &ROLE[ROLE.find("rules:").unwrap()..ROLE.rfind("---").unwrap()];
     assert!(include_str!("../../README.md").contains(rule));
 }

@@ -1,4 +1,4 @@
-//! The store shares a Lease with client-go, in the form of a real kube-scheduler.
+//! Tests that the store can share a Lease with client-go, using a real kube-scheduler.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 const NAME: &str = "scheduler";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
+async fn store_and_kube_scheduler_take_turns_holding_lease() {
     let namespace = Namespace::new();
     let holder = || {
         namespace.lease(NAME)["spec"]["holderIdentity"]
@@ -29,7 +29,7 @@ async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
     let locks = namespace.manager("us").await;
     let request = || locks.lock(NAME).ttl(secs(4)).wait(API_TIMEOUT);
 
-    // The scheduler leads for longer than its Lease lasts, and then stops.
+    // The scheduler keeps the lock for longer than one lease duration, and then releases it.
     let scheduler = start_scheduler();
     until_scheduler_leads().await;
     assert!(request().wait(secs(12)).acquire().await.unwrap_err().is_conflict());
@@ -39,7 +39,7 @@ async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
     let guard = request().acquire().await.unwrap();
     assert!(stopwatch.elapsed() < secs(5), "we waited for the expiry");
 
-    // We lead for longer than our Lease lasts, and then release it.
+    // We keep the lock for longer than one ttl, and then release it.
     let mut scheduler = start_scheduler();
     for _ in 0..5 {
         until_renewed(guard.lease()).await;
@@ -69,9 +69,9 @@ async fn store_and_kube_scheduler_exclude_each_other_and_take_over() {
     assert!(stopwatch.elapsed() < secs(4), "we waited for an expiry");
 }
 
-/// The scheduler gives up after 19 s, and then tries to release the Lease for another 19 s.
+/// A disconnected scheduler stops leading after 19 s, and then retries its release for another 19 s.
 #[tokio::test(flavor = "multi_thread")]
-async fn late_release_by_isolated_scheduler_admits_no_second_holder() {
+async fn lock_stays_held_after_late_release_by_scheduler() {
     let namespace = Namespace::new();
     let holder = || namespace.lease(NAME)["spec"]["holderIdentity"].clone();
     let proxy = Proxy::to_port(namespace.server.port());

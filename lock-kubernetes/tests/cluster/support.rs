@@ -12,8 +12,8 @@ use lock_tests::kubernetes::ApiServer;
 use serde_json::{Value, json};
 use tower::util::MapRequestLayer;
 
-/// The bound for what only has to happen eventually. It is longer than [`lock_tests::TIMEOUT`],
-/// because some tests wait for a cleanup or for a kube-scheduler.
+/// The timeout for every wait. It is longer than [`lock_tests::TIMEOUT`], because some tests wait
+/// for a cleanup or for a kube-scheduler.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 

@@ -261,9 +261,9 @@ fn check_borrows_nothing(ty: &Type, if_borrowed: &str) -> syn::Result<()> {
     }
 }
 
-/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.
-/// Listing the function's current path is also an error, but the generated code checks that,
-/// because a macro does not know which module it is in.
+/// Returns the paths in `formerly` (`crate_name::module::function`), and reports invalid ones.
+///
+/// The generated code rejects the function's current path, because a macro cannot know its module.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let Some(given) = &args.formerly else { return Vec::new() };
     let mut seen = BTreeSet::new();

@@ -127,7 +127,7 @@ fn other_policies_have_no_queue_plan() {
     let messages = on(quote!(key = "k", on_conflict = "skip"), marked.clone());
     assert_eq!(messages.len(), 2, "{messages:?}");
     assert!(messages[0].contains("`#[state]` on a parameter works only with `on_conflict = \"queue\"`"));
-    // The user may have wanted to write "queue".
+    // If the policy is misspelled, `#[state]` and `#[serde]` cause no additional errors.
     one(
         &on(quote!(key = "k", on_conflict = "queu"), marked),
         "did you mean `queue`",

@@ -21,7 +21,7 @@ fn tokens(text: &str) -> TokenStream {
 }
 
 #[test]
-fn expands_plain_function() {
+fn plain_function_expansion_matches_snapshot() {
     let item = quote! {
         /// Ships.
         #[must_use]
@@ -38,7 +38,7 @@ fn expands_plain_function() {
 }
 
 #[test]
-fn expands_every_option() {
+fn expansion_with_all_options_matches_snapshot() {
     let item = quote! {
         async fn ship(&self, id: u64, name: &str) -> Result<impl Debug, ShopError> {
             Ok(id)
@@ -53,7 +53,7 @@ fn expands_every_option() {
 }
 
 #[test]
-fn expands_parameter_patterns() {
+fn parameter_pattern_expansion_matches_snapshot() {
     let item = quote! {
         async fn ship(
             mut self,
@@ -76,7 +76,7 @@ fn expands_parameter_patterns() {
 }
 
 #[test]
-fn expands_parameters_beside_another_macro() {
+fn expansion_with_another_attribute_macro_matches_snapshot() {
     let item = quote! {
         #[instrument]
         async fn ship(_: Guard, (a, _): (u8, Guard)) -> Result<(), E> {
@@ -88,7 +88,7 @@ fn expands_parameters_beside_another_macro() {
 }
 
 #[test]
-fn expands_several_keys() {
+fn multi_key_expansion_matches_snapshot() {
     let item = quote! {
         async fn transfer(from: u64, to: &Account) -> Result<(), E> {
             Ok(())
@@ -99,7 +99,7 @@ fn expands_several_keys() {
 }
 
 #[test]
-fn expands_runtime_keys_and_permits() {
+fn expansion_with_keys_and_permits_expressions_matches_snapshot() {
     let item = quote! {
         async fn export(&self, tables: Vec<Key>) -> Result<(), E> {
             Ok(())
@@ -110,7 +110,7 @@ fn expands_runtime_keys_and_permits() {
 }
 
 #[test]
-fn expands_once() {
+fn once_option_expansion_matches_snapshot() {
     let item = quote! {
         async fn report(day: Date) -> Result<String, E> {
             Ok(text)
@@ -123,7 +123,7 @@ fn expands_once() {
 }
 
 #[test]
-fn expands_compensation_with_self_by_value() {
+fn compensate_with_owned_self_expansion_matches_snapshot() {
     let item = quote! {
         async fn ship(self: Arc<Self>, id: u64) -> Result<(), E> {
             Ok(())
@@ -137,7 +137,7 @@ fn expands_compensation_with_self_by_value() {
 }
 
 #[test]
-fn expands_async_trait_method() {
+fn async_trait_method_expansion_matches_snapshot() {
     // The output of `#[async_trait]` for `async fn ship(&self, id: u64, (a, _): (u8, u8)) ->
     // Result<u8, E> { self.f(id).await }`.
     let item = quote! {
@@ -174,7 +174,7 @@ fn expands_async_trait_method() {
 }
 
 #[test]
-fn reports_unknown_async_trait_shape() {
+fn unrecognized_async_trait_output_causes_compile_error() {
     let item = quote! {
         fn ship<'async_trait>() -> BoxFuture<'async_trait, u8> {
             boxed()
@@ -185,7 +185,7 @@ fn reports_unknown_async_trait_shape() {
 }
 
 #[test]
-fn expands_queue_policy() {
+fn queue_policy_expansion_matches_snapshot() {
     let item = quote! {
         /// Ships.
         pub async fn ship(
@@ -206,7 +206,7 @@ fn expands_queue_policy() {
 }
 
 #[test]
-fn expands_job_without_arguments() {
+fn job_without_arguments_expansion_matches_snapshot() {
     let item = quote!(
         async fn ship() -> Result<(), E> {
             Ok(())
@@ -216,7 +216,7 @@ fn expands_job_without_arguments() {
     expect_file!["snapshots/job_without_arguments.txt"].assert_eq(&expanded(options, item));
 }
 
-/// The compiler does not know these attributes on parameters, and would report a second error.
+/// The compiler would reject `#[state]` and `#[serde]` on parameters with a second error.
 #[test]
 fn state_and_serde_attributes_are_never_emitted() {
     let function = quote!(
@@ -261,7 +261,7 @@ fn state_and_serde_attributes_are_never_emitted() {
 }
 
 #[test]
-fn reports_invalid_options() {
+fn invalid_options_cause_compile_errors() {
     let item = quote! {
         #[inline]
         async fn ship(id: u64) -> Result<(), E> {
@@ -272,7 +272,7 @@ fn reports_invalid_options() {
 }
 
 #[test]
-fn reports_non_function_item() {
+fn attribute_on_struct_causes_compile_error() {
     expect_file!["snapshots/non_function_item.txt"].assert_eq(&expanded(
         quote!(key = "k"),
         quote!(
@@ -282,7 +282,7 @@ fn reports_non_function_item() {
 }
 
 #[test]
-fn expands_bodies_with_syntax_errors() {
+fn expansion_of_body_with_syntax_error_matches_snapshot() {
     let mut all = String::new();
     for body in ["if 1", "foo.", "let x ="] {
         let body = tokens(body);
@@ -292,7 +292,6 @@ fn expands_bodies_with_syntax_errors() {
     expect_file!["snapshots/broken_bodies.txt"].assert_eq(&all);
 }
 
-/// The expansion contains the user's tokens once and unchanged.
 #[test]
 fn body_with_syntax_error_is_emitted_unchanged() {
     for body in ["if 1", "foo.", "let x =", "match x { A =>", "fn", "x..", "#[", "'a: "] {
@@ -305,7 +304,7 @@ fn body_with_syntax_error_is_emitted_unchanged() {
     }
 }
 
-/// The function must exist even if it is invalid, so that its callers have no errors.
+/// An invalid function is still emitted, so that its callers get no additional errors.
 #[test]
 fn invalid_item_is_emitted_unchanged() {
     let items = [

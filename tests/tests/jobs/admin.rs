@@ -64,7 +64,7 @@ async fn cancel_leaves_running_job_running() {
 }
 
 #[tokio::test]
-async fn cancel_misses_finished_job_and_is_idempotent() {
+async fn cancel_is_idempotent_and_ignores_finished_job() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let queue = locks.queue();

@@ -1,6 +1,5 @@
-//! A failing job is retried with increasing backoff until its attempts are used up, and then
-//! becomes a dead letter. A held lock uses no attempt. Tested in-process under tokio's paused
-//! clock, and briefly on every backend.
+//! A failing job is retried with increasing backoff, and becomes a dead letter after its last
+//! attempt. Finding the lock held does not count as an attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +132,7 @@ async fn retry_backoff_is_capped() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let guard = hold_for_days(&locks).await;
-    // The job has twenty attempts and starts at one second. Uncapped doubling would take a week.
+    // With 20 attempts and a first delay of 1 s, an uncapped backoff would take about a week.
     fail_by_default(&shop, 7).await.unwrap();
     guard.release().await.unwrap();
     let worker = shop.work(&locks);
@@ -173,7 +172,7 @@ async fn retry_backoff_has_jitter() {
 }
 
 #[tokio::test]
-async fn held_lock_uses_no_attempt() {
+async fn job_blocked_by_held_lock_uses_no_attempt() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
@@ -224,14 +223,14 @@ async fn worker_disconnected_before_body_uses_no_attempt() {
     }
 }
 
-/// Its `renew` option is invalid for a worker whose default ttl is one second.
+/// `renew = "2s"` is invalid on a worker whose default ttl is one second.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", attempts = 1, renew = "2s", manager = shop)]
 async fn ship_slowly(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "slowly", &Action::Succeed).await.map(Outcome::Done)
 }
 
 #[tokio::test(start_paused = true)]
-async fn option_invalid_on_every_worker_makes_dead_letter_after_one_hour() {
+async fn job_with_invalid_option_becomes_dead_letter_after_one_hour() {
     let builder = || LockManager::builder().url("memory://invalid-option");
     let locks = &builder().connect().await.unwrap();
     let wrong = builder().default_ttl(ms(1_000)).connect().await.unwrap();
@@ -248,7 +247,7 @@ async fn option_invalid_on_every_worker_makes_dead_letter_after_one_hour() {
     worker.stop().await;
 }
 
-/// Job 0 asks the test to kill its worker.
+/// The job with `number` 0 signals the test to kill its worker. The other jobs succeed.
 #[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
 async fn batch(
     #[state] locks: &LockManager,
@@ -303,7 +302,7 @@ async fn run_poison_batch(fixture: Fixture, port: u16) {
 }
 
 #[tokio::test]
-async fn only_job_that_kills_workers_becomes_dead_letter() {
+async fn only_job_that_crashes_its_worker_becomes_dead_letter() {
     let (redis, postgres) = (Fixture::redis().await, Fixture::postgres().await);
     let ports = (redis.server().unwrap().port(), postgres.database().unwrap().port());
     tokio::join!(run_poison_batch(redis, ports.0), run_poison_batch(postgres, ports.1));

@@ -4,10 +4,10 @@ use lock_runtime::jobs::Ticket;
 use lock_tests::RedisServer;
 use lock_tests::process::{self, Piped};
 
-/// The minimum job ttl in milliseconds, so that the jobs of a killed child return soon.
+/// The job ttl in milliseconds. It is short, so that a killed worker's jobs soon run again.
 const LEASE: &str = "500";
 
-/// The process of `src/bin/test-child/queue.rs`.
+/// A child process that runs `src/bin/test-child/queue.rs`.
 pub(crate) struct Child(Piped);
 
 impl Child {
@@ -17,8 +17,8 @@ impl Child {
         Child(Piped::spawn(command))
     }
 
-    /// Enqueues jobs at `url` for one order, whose lock must be held. Bodies log their start and
-    /// end on the server `record`.
+    /// Starts a process that enqueues jobs for `order`, whose lock must be held. The jobs log their
+    /// start and end on the Redis server `record`.
     pub(crate) fn enqueue(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
         let (record, order) = (record.url(), order.to_string());
         let mut arguments = vec!["store", url, &record, namespace, &order];
@@ -26,7 +26,7 @@ impl Child {
         Child::start(&arguments)
     }
 
-    /// Runs jobs.
+    /// Starts a worker process.
     pub(crate) fn work(url: &str, record: &RedisServer, namespace: &str) -> Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])
     }
@@ -45,17 +45,17 @@ impl Child {
         self.0.line()
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub(crate) fn pause(&self) {
         self.0.pause();
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub(crate) fn resume(&self) {
         self.0.resume();
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.0.kill();
     }
@@ -66,7 +66,6 @@ impl Child {
         assert!(status.success(), "{status}");
     }
 
-    /// Whether the child has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.0.ended().is_some()
     }

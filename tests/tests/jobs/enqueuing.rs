@@ -60,7 +60,7 @@ async fn held_lock_enqueues_job_without_running_body() {
         let function = job.function().unwrap();
         assert!(function.ends_with("::functions::ship"), "{function}");
         assert_eq!((job.cause(), job.last_error(), job.worker()), (None, None, None));
-        // An identical call is another job.
+        // Identical calls are not deduplicated.
         assert_ne!(shop.enqueue(7, "later", Action::Succeed).await, ticket);
         assert_eq!(counts(fixture.manager()).await, [0, 2, 0, 0]);
     })
@@ -125,7 +125,7 @@ async fn jobs_run_for_keys_with_special_characters() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(fixture.another_manager());
         for name in ["a b", "{x}", "a*b?[c]", "new\nline", "100%", "\\\"'", "Größe", "}{"] {
-            // A direct call holds the lock, so the test need not know how the key is encoded.
+            // Hold the lock with a direct call, so that the test need not encode the key itself.
             let outcome = ship_traced(&shop, name.to_owned(), Action::Gate);
             let mut outcome = Box::pin(outcome);
             poll_until(&mut outcome, shop.until_running(1)).await;
@@ -150,7 +150,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     let ticket = shop.enqueue(7, "later", Action::Succeed).await;
     guard.release().await.unwrap();
     locks.shutdown(TIMEOUT).await;
-    // No handle to the store remains.
+    // Drop every handle to the in-memory store.
     drop((shop, locks));
 
     let locks = LockManager::connect(URL).await.unwrap();

@@ -1,4 +1,4 @@
-//! Redis with `allkeys-*` evicts single keys of the queue.
+//! Redis with an `allkeys-*` eviction policy may delete individual keys of the job queue.
 
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_tests::traces::Traces;
@@ -6,8 +6,8 @@ use lock_tests::{Fixture, TIMEOUT, eventually};
 
 use crate::support::{Action, Shop, assert_exclusive, counts, hold, until_dead, until_done, until_ended};
 
-/// Evicts these keys beside a running job, waiting ones and a dead letter. Returns how many of the
-/// four waiting jobs died.
+/// Deletes these Redis keys from a queue with one running job, four waiting jobs and a dead letter.
+/// Returns how many of the waiting jobs became dead letters.
 async fn evict(keys: &[&str]) -> usize {
     println!("without {keys:?}");
     let fixture = Fixture::redis().await;
@@ -80,7 +80,7 @@ async fn evicted_index_loses_no_job_and_keeps_order() {
 }
 
 #[tokio::test]
-async fn evicted_record_or_payload_makes_dead_letter_and_queue_continues() {
+async fn job_with_evicted_data_becomes_dead_letter() {
     let traces = Traces::of_process();
     for keys in [
         &["jobs"][..],

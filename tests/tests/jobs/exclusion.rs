@@ -79,7 +79,7 @@ async fn jobs_and_direct_calls_for_one_key_never_overlap() {
 }
 
 #[tokio::test]
-async fn job_locks_through_worker_manager_not_state_manager() {
+async fn job_acquires_lock_through_manager_of_its_worker() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;

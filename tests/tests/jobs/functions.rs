@@ -1,4 +1,4 @@
-//! The annotated functions.
+//! The annotated functions that the job tests call.
 
 use std::time::Duration;
 
@@ -30,11 +30,11 @@ functions! {
     ship_short_delay: "order:<order>" (delay = "200ms", attempts = 3);
     ship_many_attempts: "order:<order>" (delay = "100ms", attempts = 1000);
     ship_seven_attempts: "order:<order>" (delay = "1s", attempts = 7);
-    // Loses its lease after one second.
+    // `max_hold` makes this function lose its lease after one second.
     ship_short_hold: "brief:<order>" (ttl = "1s", max_hold = "1s", delay = "100ms", attempts = 3);
 }
 
-/// The state of [`bill`]. A worker with only this state stands for an older application version.
+/// The state of [`bill`]. A worker with only this state simulates an older application version.
 #[derive(Clone)]
 pub(crate) struct Ledger(pub(crate) Shop);
 
@@ -66,7 +66,7 @@ pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<
     shop.perform(order, "by default", &action).await.map(drop)
 }
 
-/// Has one attempt, and is due while the lock is still held.
+/// Has a single attempt and a short delay, so its job becomes due while the lock is still held.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
 pub(crate) async fn ship_one_early_attempt(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "once", &Action::Succeed).await.map(Outcome::Done)

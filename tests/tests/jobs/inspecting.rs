@@ -90,7 +90,7 @@ async fn list_and_get_return_details_of_delayed_job() {
 }
 
 #[tokio::test]
-async fn pages_list_each_job_once_earliest_first() {
+async fn paginated_list_returns_each_job_once_in_order() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guards = Vec::new();
@@ -115,7 +115,7 @@ async fn pages_list_each_job_once_earliest_first() {
 }
 
 #[tokio::test]
-async fn no_operation_finds_unknown_ticket() {
+async fn queue_operations_report_unknown_ticket_as_missing() {
     each_backend(async |fixture| {
         let (queue, ticket) = (fixture.manager().queue(), unknown_ticket());
         assert_eq!(queue.get(ticket).await.unwrap(), None);
@@ -126,8 +126,7 @@ async fn no_operation_finds_unknown_ticket() {
     .await;
 }
 
-/// Starts to wait for a job, checks that the wait is pending, and then runs `action` to end the
-/// job.
+/// Returns the outcome from a `Queue::wait` that starts before `action` ends the job.
 async fn outcome_after(locks: &LockManager, ticket: Ticket, action: impl Future<Output = ()>) -> JobOutcome {
     let queue = locks.queue();
     let mut wait = Box::pin(queue.wait(ticket));

@@ -10,7 +10,7 @@ use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, each_backend, eventually,
 use crate::child::{Child, enqueue_in_child, job_count, record};
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, until_done};
 
-/// A job ttl that every body in these tests outlasts.
+/// A job ttl that is shorter than the bodies in these tests, so that it must be renewed.
 const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn body_blocking_only_thread_keeps_job_lease_on_redis() {
 }
 
 #[test]
-fn worker_paused_past_job_lease_repeats_no_finished_job() {
+fn resumed_worker_does_not_rerun_jobs_finished_elsewhere() {
     let server = RedisServer::start();
     let namespace = "sleeper:";
     let tickets = enqueue_in_child(&server, namespace, 1, &["job", "next"]);

@@ -30,7 +30,7 @@ fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutc
     })
 }
 
-/// The kill points: before and after each of `requests` requests.
+/// Returns the points at which to kill a process, as (request number, after the request?).
 fn kill_points(requests: usize) -> Vec<(usize, bool)> {
     (1..=requests)
         .flat_map(|number| [(number, false), (number, true)])
@@ -59,7 +59,7 @@ fn freeze_at(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
 #[test]
 fn worker_killed_at_any_request_loses_no_job() {
     let server = RedisServer::start();
-    // An undisturbed run counts the requests.
+    // First count the requests of a run without a kill.
     let requests = {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
         let ticket = enqueue_in_child(&server, namespace, 1, &["job"])[0];
@@ -131,7 +131,7 @@ fn caller_killed_at_any_request_enqueues_at_most_once() {
     });
 }
 
-/// Starts a worker behind a proxy, and returns when its body waits at the gate.
+/// Starts a worker behind a proxy, and returns once its job is blocked inside the body.
 fn worker_in_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) {
     let ticket = enqueue_in_child(server, namespace, 1, &["job"])[0];
     let proxy = Proxy::to(server);

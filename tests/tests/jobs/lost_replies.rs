@@ -1,4 +1,4 @@
-//! A lost reply at each request of a job's lifecycle and of each admin operation: the job is still
+//! Drops the reply to each request of a job or an admin operation in turn. The job must still be
 //! enqueued once and run once, with the same outcome.
 
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Clients {
     }
 }
 
-/// Enqueues and runs one job, and loses the reply to request `number`, if there is one. Returns the
+/// Enqueues and runs one job, and drops the reply to request `number` (0 for none). Returns the
 /// number of requests.
 async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: bool) -> usize {
     let namespace = format!("job-{number}-{succeeds}:");
@@ -71,7 +71,7 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
     );
     let ticket = ticket_of(outcome.map_err(|error| format!("{namespace}: {error}")));
     assert_eq!(waiting(&clients.direct).await, 1, "{namespace}");
-    // The job ttl is longer than this test waits, so the worker must recover before it expires.
+    // The job lease outlasts this test, so the worker cannot rely on its expiry to recover.
     let worker = shop.work(&clients.proxied);
     guard.release().await.unwrap();
     let end = until_ended(&clients.direct, ticket).await;
@@ -94,7 +94,7 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
 
 async fn lose_each_reply(action: Action, succeeds: bool) {
     let server = RedisServer::start();
-    // The first run loads the scripts, so only the second one has the usual number of requests.
+    // Count the requests of a second run, because the first run also loads the scripts.
     run_job(&server, 0, action.clone(), succeeds).await;
     let requests = run_job(&server, usize::MAX, action.clone(), succeeds).await;
     assert!((4..50).contains(&requests), "{requests} requests for one job");

@@ -13,7 +13,7 @@ async fn namespaces_share_neither_jobs_nor_locks() {
         let (our_shop, their_shop) = (Shop::new(&ours), Shop::new(&theirs));
         let their_worker = their_shop.work(&theirs);
         let our_ticket = our_shop.enqueue_free(7, "ours", Action::Succeed).await;
-        // This job is enqueued later, so their worker has had its chance to take ours.
+        // Once this later job is done, `their_worker` would also have run `our_ticket` if it could.
         let their_ticket = their_shop.enqueue_free(7, "theirs", Action::Succeed).await;
         until_done(&theirs, their_ticket).await;
         assert_eq!((our_shop.runs("ours"), their_shop.runs("ours")), (0, 0));

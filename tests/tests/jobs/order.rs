@@ -65,7 +65,7 @@ async fn each_key_keeps_order_with_several_callers_and_workers() {
 }
 
 #[tokio::test]
-async fn held_lock_delays_no_other_key_at_concurrency_one() {
+async fn blocked_job_does_not_delay_jobs_for_other_keys() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 1).await;

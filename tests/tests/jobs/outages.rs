@@ -54,7 +54,7 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
-    // This ttl survives a stall of one second.
+    // The job ttl is long enough to tolerate a one-second stall of the test machine.
     let lease = ms(1_500);
     let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
     shop.until_running(1).await;
@@ -180,21 +180,21 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
 }
 
 #[tokio::test]
-async fn hung_server_is_unavailable_within_5_s_and_enqueues_nothing() {
+async fn enqueue_on_hung_server_fails_within_5_s() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
     server.pause();
     assert_unavailable(&shop, 7).await;
     server.resume();
-    // The server handles this request after any that the failed call left in its socket.
+    // Redis handles this request after the failed call's, so a job from that call would be counted.
     let locks = fixture.builder().connect().await.unwrap();
     assert_eq!(counts(&locks).await, [0; 4]);
     assert_eq!(shop.started(), [""; 0]);
 }
 
 #[tokio::test]
-async fn killed_server_is_unavailable_within_5_s() {
+async fn enqueue_on_killed_server_fails_within_5_s() {
     let mut server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -221,7 +221,7 @@ async fn worker_continues_after_server_pause() {
     let first = shop.enqueue_retrying(7, "before", Action::Succeed).await;
     server.pause();
     let worker = shop.work(fixture.another_manager());
-    // This waits for one request timeout, so the worker's request times out too.
+    // Wait for a request to time out. By then, the worker's request has timed out too.
     locks.queue().counts().await.unwrap_err();
     assert!(worker.is_running());
     server.resume();

@@ -96,7 +96,7 @@ async fn job_releases_lock_after_success_error_and_panic() {
 }
 
 #[tokio::test]
-async fn losing_every_lease_exhausts_attempts() {
+async fn job_that_always_loses_lease_becomes_dead_letter() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let ticket = enqueue_with(

@@ -11,7 +11,7 @@ fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("no JSON: {error}: {text}"))
 }
 
-/// The hash of the payloads in the default namespace.
+/// The Redis hash that stores the job payloads of the default namespace.
 pub(crate) const PAYLOADS: &str = "lock:distributed-lock:{queue:lock:}:payloads";
 
 /// Reads the payload of a job from Redis.

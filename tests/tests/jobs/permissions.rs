@@ -12,7 +12,7 @@ use crate::support::{
 
 const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
 
-/// The guide's minimal ACL rules, plus those of the table row that starts with `row`.
+/// Returns the guide's minimal ACL rules, plus the rules in its table row that starts with `row`.
 fn rules(row: &str) -> Vec<&'static str> {
     let (_, rest) = GUIDE.split_once("ACL SETUSER locker ").unwrap();
     let (smallest, rest) = rest.split_once("```").unwrap();
@@ -32,7 +32,7 @@ async fn least_privileged(server: &RedisServer) -> LockManager {
     let locks = LockManager::connect(&server.url_with("locker:secret@", ""))
         .await
         .unwrap();
-    // The server may deny INFO, which the manager sends once when it connects.
+    // Clear the ACL log, because the optional `INFO` that is sent on connect may have been denied.
     server.cli(&["ACL", "LOG", "RESET"]);
     locks
 }

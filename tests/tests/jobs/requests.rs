@@ -24,7 +24,7 @@ async fn behind_proxy() -> (RedisServer, Proxy, LockManager, LockManager) {
     (server, proxy, proxied, direct)
 }
 
-/// Counts the requests in [`WINDOW`], after the initial ones have passed.
+/// Waits for the startup requests to pass, and then counts the requests during [`WINDOW`].
 async fn requests(proxy: &Proxy) -> usize {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let before = proxy.requests_with("");
@@ -87,7 +87,7 @@ async fn drained_queue_leaves_few_permanent_keys() {
         until_done(&locks, ticket).await;
     }
     worker.stop().await;
-    // The outcome of a job is kept for ten minutes.
+    // Ignore the keys that expire within ten minutes, such as job outcomes.
     let mut keys = server.keys();
     keys.retain(|key| server.ttl(key).is_none_or(|ttl| ttl > Duration::from_secs(600)));
     assert!(keys.len() <= 12, "{keys:?}");
@@ -160,7 +160,7 @@ async fn worker_with_backlog_pipelines_polls() {
 }
 
 #[tokio::test]
-async fn distant_worker_batches_polls_for_finished_jobs() {
+async fn worker_with_high_latency_batches_its_polls() {
     const CONCURRENCY: usize = 64;
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(40)).await;
@@ -175,7 +175,7 @@ async fn distant_worker_batches_polls_for_finished_jobs() {
         let worker = WorkerTask::start(shop.worker(locks).concurrency(CONCURRENCY));
         shop.until_running(CONCURRENCY).await;
 
-        // Only a poll contains this text: it is the error for unsupported jobs.
+        // Count polls by the error text for unsupported jobs, which only poll requests contain.
         let polls = || fixture.proxies()[0].requests_with("no worker could run");
         let before = polls();
         shop.open_gate(CONCURRENCY);
@@ -243,7 +243,8 @@ async fn client_clock_is_never_sent_to_redis() {
     locks.queue().counts().await.unwrap();
     worker.stop().await;
 
-    // A timestamp starts with the same six digits in any unit. They change about every three hours.
+    // Search for the first six digits of the Unix time, which are the same in any unit. Also try
+    // the adjacent hours, in case the digits changed during the test.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     for clock in [now, now - 3_600, now + 3_600] {
         let digits = (clock / 10_000).to_string();

@@ -1,5 +1,5 @@
-//! Two versions of an application, or two applications, share a queue. Either the old worker has the
-//! state only for [`bill`], or a test edits a payload in Redis.
+//! Two versions of an application, or two applications, share a queue. The tests simulate another
+//! version with a worker that can only run [`bill`], or by editing a payload in Redis.
 
 use std::time::{Duration, SystemTime};
 
@@ -64,7 +64,7 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
 }
 
 #[tokio::test]
-async fn backlog_of_unsupported_jobs_blocks_neither_worker() {
+async fn backlog_of_unsupported_jobs_does_not_block_other_jobs() {
     // This backlog needs at least three polls.
     const JOBS: u64 = 250;
     each_backend(async |fixture| {
@@ -79,8 +79,7 @@ async fn backlog_of_unsupported_jobs_blocks_neither_worker() {
         }
         let known = enqueue_bill(&shop, locks, 7).await;
         let old = WorkerTask::start(old_worker(&shop, locks));
-        // The deadline applies to each step, because a slow machine may need longer for all of
-        // them.
+        // Wait in steps of 50 jobs, because a slow machine may exceed the timeout for all jobs.
         for goal in (50..=JOBS).step_by(50) {
             let unsupported = async || locks.queue().counts().await.unwrap().unsupported;
             eventually("more jobs are unsupported", TIMEOUT, async || {
@@ -156,7 +155,7 @@ async fn job_unsupported_for_one_hour_becomes_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_supported_only_by_busy_worker_is_no_dead_letter() {
+async fn job_waits_for_busy_worker_that_supports_it() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let busy = WorkerTask::start(shop.worker(&locks).concurrency(1));
@@ -243,7 +242,7 @@ async fn job_of_incompatible_version_waits_for_another_worker() {
         assert_eq!(get_job(locks, later).await.attempts_made(), 0);
         assert_eq!(shop.started(), [""; 0]);
 
-        // With the original payload, a new worker stands in for one of the other version.
+        // Restore the payload, to simulate that a worker of the matching version starts.
         set_payload(&fixture, ticket, &original);
         let other = shop.work(fixture.another_manager());
         until_done(locks, later).await;

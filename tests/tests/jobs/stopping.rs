@@ -169,14 +169,14 @@ async fn returned_job_keeps_its_place() {
 }
 
 #[tokio::test]
-async fn returning_job_uses_no_attempt() {
+async fn job_returned_by_stopping_worker_uses_no_attempt() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(locks, 7).await;
         let outcome = ship_short_delay(&shop, 7, "unlucky".into(), Action::Hang).await;
         let ticket = outcome.unwrap().ticket().unwrap();
         guard.release().await.unwrap();
-        // The job has only three attempts.
+        // Return the job five times, although it has only three attempts.
         for round in 1..=5 {
             let worker = WorkerTask::start(shop.worker(locks).grace(ms(1)));
             shop.until_started(round).await;
@@ -209,7 +209,7 @@ async fn manager_shutdown_stops_worker_and_keeps_its_jobs() {
     .await;
 }
 
-/// Acquires a second lock after it has passed the gate.
+/// Waits for `Shop::open_gate`, and then acquires a second lock.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "outer", &Action::Gate).await?;

@@ -14,8 +14,8 @@ use tokio::task::JoinHandle;
 
 use crate::functions::{self, Ledger};
 
-/// The bound for what must follow from a notification. It is below a worker's poll interval (10 s)
-/// and the default ttls (30 s), so neither polling nor expiry can make a test pass.
+/// The timeout for events that a notification should trigger. It is shorter than a worker's poll
+/// interval (10 s) and the default ttl (30 s), so that polling or expiry cannot make a test pass.
 pub(crate) const BELOW_POLL_INTERVAL: Duration = Duration::from_secs(8);
 /// The time in which a call must fail if the server does not reply.
 pub(crate) const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(5);
@@ -111,7 +111,7 @@ impl Shop {
         }
     }
 
-    /// The same shop for callers with another manager.
+    /// Returns a shop that shares this journal, but uses another manager.
     pub(crate) fn with_manager(&self, locks: &LockManager) -> Shop {
         Shop {
             locks: locks.clone(),
@@ -143,7 +143,7 @@ impl Shop {
         })
     }
 
-    /// Like [`Shop::enqueue`], but holds the lock itself meanwhile, and leaves it free.
+    /// Enqueues a job for an order whose lock is free, by holding the lock during the call.
     pub(crate) async fn enqueue_free(&self, order: u64, name: &str, action: Action) -> Ticket {
         let guard = hold(&self.locks, order).await;
         let ticket = self.enqueue(order, name, action).await;
@@ -151,7 +151,7 @@ impl Shop {
         ticket
     }
 
-    /// Like [`Shop::enqueue_free`], for a job that is retried often and soon.
+    /// Like [`Shop::enqueue_free`], but the job has many attempts and a short delay.
     pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> Ticket {
         let call = functions::ship_many_attempts(self, order, name.to_owned(), action);
         enqueue_with(&self.locks, &key(order), call).await
@@ -210,7 +210,7 @@ impl Shop {
         eventually(&what, BELOW_POLL_INTERVAL, async || self.started().len() >= count).await;
     }
 
-    /// Lets this many bodies pass the gate, now or later.
+    /// Unblocks this many bodies with [`Action::Gate`], including ones that start later.
     pub(crate) fn open_gate(&self, bodies: usize) {
         self.shared.gate.add_permits(bodies);
     }
@@ -312,13 +312,12 @@ impl WorkerTask {
         assert!(ended.unwrap_err().is_cancelled());
     }
 
-    /// Whether the worker is still running.
     pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }
 }
 
-/// The key of [`functions::ship`] and of [`functions::ship_short_delay`].
+/// Returns the lock key of an order.
 pub(crate) fn key(order: u64) -> String {
     format!("order:{order}")
 }

@@ -124,7 +124,7 @@ async fn redacted_key_appears_in_no_span_or_event() {
 }
 
 tokio::task_local! {
-    /// Stands for the caller's trace context.
+    /// Simulates the caller's trace context.
     static REQUEST: String;
 }
 

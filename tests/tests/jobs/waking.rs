@@ -23,7 +23,7 @@ async fn every_kind_of_release_wakes_worker() {
         ] {
             let guard = hold(holder, 7).await;
             let ticket = shop.enqueue(7, how, Action::Succeed).await;
-            // The worker has time to start watching the lock.
+            // Give the worker time to start watching the lock.
             sleep(ms(100)).await;
             assert_eq!(shop.runs(how), 0, "{how}");
             match how {

@@ -9,7 +9,7 @@ use lock_tests::each_backend;
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, get_job, ms, promptly, until_done};
 
 #[tokio::test]
-async fn last_state_of_each_type_wins() {
+async fn later_worker_state_replaces_state_of_same_type() {
     each_backend(async |fixture| {
         let (first, last) = (Shop::new(fixture.manager()), Shop::new(fixture.manager()));
         let ticket = first.enqueue_free(7, "job", Action::Succeed).await;
@@ -49,7 +49,7 @@ async fn worker_stopped_before_start_leaves_no_body_unfinished() {
         let worker = shop.worker(locks);
         promptly("it stops", worker.run_until(ready(()))).await.unwrap();
         assert_eq!(counts(locks).await[3], 0);
-        // The worker may have leased the job. Then it has returned or finished it.
+        // The worker may have started the job, but must not leave it half done.
         assert!(shop.started().len() == shop.finished().len());
     })
     .await;
@@ -118,7 +118,7 @@ async fn competing_workers_run_each_job_once() {
 }
 
 #[tokio::test]
-async fn worker_runs_at_most_its_concurrency_of_bodies() {
+async fn worker_respects_its_concurrency_limit() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
         let (default, limited) = (Shop::new(locks), Shop::new(locks));

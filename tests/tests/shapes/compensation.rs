@@ -47,7 +47,7 @@ fn compensation_runs_after_body_drop_and_release() {
 }
 
 #[test]
-fn unused_parameters_need_not_be_clone() {
+fn parameters_unused_by_compensate_need_not_be_clone() {
     #[distributed_lock(key = "k", compensate = refund(order.id, &reason), crate = crate::mock_runtime)]
     async fn locked(_id: Noted, order: Order, _value: &mut Vec<u8>) -> Result<String, Refused> {
         let _moved = order;
@@ -169,7 +169,7 @@ fn compensation_works_under_async_trait() {
 }
 
 #[test]
-fn reason_resolves_through_macro_metavariable() {
+fn compensate_passed_through_macro_rules_can_use_reason() {
     macro_rules! locked {
         ($name:ident, $compensate:expr) => {
             #[distributed_lock(key = "k", compensate = $compensate, crate = crate::mock_runtime)]

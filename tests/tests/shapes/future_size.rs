@@ -79,7 +79,7 @@ async fn locked_three<const N: usize>(id: u64) -> LockResult {
     Ok(locked_two::<N>(id).await? + u64::from(bytes[0]))
 }
 
-/// Also prints both sizes, for `--nocapture`.
+/// Asserts that `locked` is not much larger than `plain`. Prints both sizes for `--nocapture`.
 #[track_caller]
 fn assert_small<P: Future, L: Future>(what: &str, plain: P, locked: L) {
     let (plain, locked) = (size_of_val(&plain), size_of_val(&locked));

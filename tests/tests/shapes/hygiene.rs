@@ -19,12 +19,12 @@ fn attribute_works_inside_macro_rules() {
             Ok(format!("{id}{name}{more}"))
         }
     }
-    // The macro wrote the template, and its caller wrote the parameters.
+    // The key template comes from the macro, but the parameter `id` comes from the macro's caller.
     assert_eq!(run(ship(1, "a", true)).unwrap(), "1atrue");
 }
 
 #[test]
-fn template_resolves_macro_parameter_not_callers_namesake() {
+fn placeholder_respects_hygiene_of_same_named_parameters() {
     macro_rules! make {
         ($name:ident, $arg:ident) => {
             #[distributed_lock(key = "hygiene:both:<id>")]
@@ -103,7 +103,7 @@ fn function_may_come_from_metavariable() {
 
 mod shadowed {
     #![allow(dead_code, non_camel_case_types)]
-    //! Every name of the prelude and of the standard crates means something else here.
+    //! Shadows the prelude and standard library names that the generated code might use.
     use lock_runtime::distributed_lock;
 
     mod core {}

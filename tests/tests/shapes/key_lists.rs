@@ -15,8 +15,8 @@ fn held() -> String {
     keys.unwrap_or_default().join(" ")
 }
 
-/// Asserts which keys a function with this parameter and this `keys` option holds. The body uses
-/// the parameter, too.
+/// Defines a function with the given parameter and `keys` option, and asserts which keys it locks.
+/// The body moves the parameter, to prove that `keys` did not consume it.
 macro_rules! assert_locks {
     ($name:ident: $ty:ty = $value:expr, keys = $keys:expr, $expected:expr) => {{
         #[distributed_lock(keys = $keys)]

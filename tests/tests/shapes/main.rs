@@ -1,5 +1,4 @@
-//! Function shapes that often break attribute macros. The attribute's documentation and the test
-//! names list them.
+//! Tests of the attribute on the kinds of functions that often break attribute macros.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::todo, reason = "a test may")]
 

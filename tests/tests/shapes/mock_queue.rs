@@ -1,5 +1,5 @@
-//! A queue without a store, for functions with `crate = crate::mock_runtime` and `on_conflict =
-//! "queue"`. A test calls a function to record it, and can then run it as a worker would.
+//! A mock job queue for functions with `crate = crate::mock_runtime` and `on_conflict = "queue"`.
+//! It records the last function called, so that a test can then run it as a worker would.
 
 #![allow(unreachable_pub, missing_docs)] // as in `mock_runtime`
 
@@ -72,7 +72,7 @@ impl Function {
     }
 }
 
-/// A parameter: the type of a state, or the name of an argument.
+/// Identifies a parameter: `Ok` with the type for `#[state]`, otherwise `Err` with the name.
 pub trait Input: Sync {
     fn input(&self) -> Result<TypeId, &'static str>;
 }
@@ -192,7 +192,7 @@ impl JobRun {
         inner.states.insert(TypeId::of::<T>(), Box::new(value));
         self
     }
-    /// The result that the expansion reported.
+    /// Returns the job's result, as the generated code reported it.
     pub fn report(&self) -> String {
         self.0.report.lock().expect("nobody panicked").clone()
     }

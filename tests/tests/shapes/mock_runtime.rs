@@ -59,7 +59,7 @@ pub enum LostReason {
     Taken,
 }
 
-/// What the expansion calls.
+/// The items that the generated code uses.
 pub mod __private {
     pub use crate::mock_queue as queue;
 
@@ -178,7 +178,7 @@ pub mod __private {
         key.into()
     }
 
-    /// Unlocks when it is dropped or ended, whichever is first.
+    /// A mock call. It records `UNLOCK` when it ends or is dropped, whichever happens first.
     pub struct Call<R> {
         locked: bool,
         /// The key under construction, until the lock is requested.

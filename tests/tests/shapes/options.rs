@@ -5,14 +5,14 @@ use crate::mock_runtime::{Refused, events};
 use crate::run;
 use lock_runtime::distributed_lock;
 
-/// Returns the options that the only call in `future` has set.
+/// Runs `future`, which must make one locked call, and returns the options that the call set.
 fn spec(future: impl Future<Output = Result<(), Refused>>) -> String {
     specs();
     run(future).unwrap();
     let specs = specs();
     assert_eq!(specs.len(), 1, "{specs:?}");
     let fields = specs[0].trim_start_matches("CallOptions { ").trim_end_matches(" }");
-    // `runtime_receives_key_template_and_function_path` looks at these names.
+    // Remove `site`, which `runtime_receives_key_template_and_function_path` tests.
     let fields = fields.replace(r#"site: ("k", "shapes::options::locked"), "#, "");
     let set = fields
         .split(", ")

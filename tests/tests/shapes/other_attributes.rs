@@ -5,7 +5,7 @@ use crate::run;
 use lock_runtime::{LockError, distributed_lock};
 use tracing::instrument;
 
-/// Like an extractor of a web framework. It does not implement `Debug`.
+/// Mimics a web framework's extractor. It has no `Debug`, so `#[instrument]` cannot record it.
 struct Path<T>(T);
 
 struct State {
@@ -56,7 +56,7 @@ fn parameters_drop_before_release_under_instrument() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[instrument(skip_all)]
     async fn locked(a: Noted, _: Noted, (b, _): (Noted, Noted), Path(c): Path<Noted>) -> Result<(), Refused> {
-        // The body uses them in another order than their declaration.
+        // Use the parameters out of order, which must not change their drop order.
         let _ = (&b, &a, &c);
         Ok(())
     }

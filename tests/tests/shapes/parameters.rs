@@ -6,7 +6,7 @@ use lock_runtime::{LockError, distributed_lock};
 type LockResult<T> = Result<T, LockError>;
 
 #[test]
-fn every_kind_of_pattern_binds() {
+fn parameters_may_use_every_kind_of_pattern() {
     struct Point {
         x: u8,
         y: u8,

@@ -96,7 +96,7 @@ fn self_resolves_in_macros_paths_and_nested_items() {
     assert_eq!(run(Local(2).nested()).unwrap(), "4 2");
 }
 
-// For `self::function` above.
+// The test above refers to this module as `self::function`.
 mod function {
     pub(super) fn double(n: u64) -> u64 {
         n * 2

@@ -51,7 +51,6 @@ fn future_of_annotated_function_is_send() {
     send_value(ship(1, "a", &[1]));
 }
 
-/// Such a function compiles. Only its future is not `Send`.
 #[test]
 fn body_need_not_be_send() {
     #[distributed_lock(key = "send:local")]

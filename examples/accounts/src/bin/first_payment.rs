@@ -1,4 +1,4 @@
-//! The first program of `guide::protecting_data`, with its test. A `tidy` test compares the two.
+//! The first program of `guide::protecting_data`. A `tidy` test checks that the guide matches it.
 
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};

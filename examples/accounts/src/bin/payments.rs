@@ -1,4 +1,4 @@
-//! Serves the payments with the framework that its argument names: `axum`, `actix-web` or `tonic`.
+//! The payment service. The first argument selects the framework: `axum`, `actix-web` or `tonic`.
 
 use std::env;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user:password@host/database")?;
     let pool = PgPool::connect(&url).await?;
-    // Shorter than the timeout of a request, so that a client gets 409 or 503 instead.
+    // Wait less than the request timeout, so that a client gets 409 or 503 instead of a timeout.
     let builder = LockManager::builder().default_wait(Duration::from_secs(8));
     let locks = builder.sqlx_pool(&pool).connect().await?;
     locks.install()?;

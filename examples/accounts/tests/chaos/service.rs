@@ -1,9 +1,9 @@
-//! The service that `cargo xtask payments` kills and pauses. Its argument says what protects a
-//! payment:
+//! The service that `cargo xtask payments` kills and pauses. Its argument selects how a payment is
+//! protected:
 //!
-//! - `tie`: the function `pay` alone.
+//! - `tie`: a `TiedTransaction`.
 //! - `shield`: `ShieldLayer`, with the locks at `LOCK_URL`.
-//! - `nothing`: only `once`, which shows that the run can find a double booking.
+//! - `nothing`: only `once`. This shows that the test can detect a double booking.
 
 use std::env;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let pool = pool.connect(&env::var("DATABASE_URL")?).await?;
     let builder = LockManager::builder();
     let builder = match &*protection {
-        // The ttl is short, so that a short pause loses the leases.
+        // Use a short ttl, so that even a short pause makes the leases expire.
         "tie" => builder.sqlx_pool(&pool).default_ttl(Duration::from_secs(1)),
         "shield" => builder.url(env::var("LOCK_URL")?),
         _ => builder.sqlx_pool(&pool),

@@ -1,5 +1,5 @@
-//! The layer orders from the guide: after a timeout, the body finishes and still sees its
-//! task-locals.
+//! Tests the guide's middleware orders. After a request timeout, the body must finish and still see
+//! its task-locals.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ async fn authenticate(request: Request, next: Next) -> Response {
     CUSTOMER.scope(7, next.run(request)).await
 }
 
-/// Serves a locked handler that reads `CUSTOMER` only after its client has got a timeout.
-async fn assert_body_ends(serve: impl AsyncFnOnce(TcpListener, Router, TimeoutLayer)) {
+/// Asserts that a locked handler can still read `CUSTOMER` after its request has timed out.
+async fn assert_body_survives_timeout(serve: impl AsyncFnOnce(TcpListener, Router, TimeoutLayer)) {
     let (locks, (timed_out, has_timed_out)) = (LockManager::in_memory(), watch::channel(false));
     let (sender, mut customers) = mpsc::unbounded_channel();
     let handler = async move || {
@@ -57,8 +57,8 @@ async fn assert_body_ends(serve: impl AsyncFnOnce(TcpListener, Router, TimeoutLa
 }
 
 #[tokio::test]
-async fn router_has_its_outermost_layer_last() {
-    assert_body_ends(async |listener, routes, timeout| {
+async fn body_survives_timeout_with_axum_router_layers() {
+    assert_body_survives_timeout(async |listener, routes, timeout| {
         let app = routes
             .layer(from_fn(authenticate))
             .layer(ShieldLayer::new())
@@ -69,8 +69,8 @@ async fn router_has_its_outermost_layer_last() {
 }
 
 #[tokio::test]
-async fn service_builder_has_its_outermost_layer_first() {
-    assert_body_ends(async |listener, routes, timeout| {
+async fn body_survives_timeout_with_service_builder_layers() {
+    assert_body_survives_timeout(async |listener, routes, timeout| {
         let layers = ServiceBuilder::new()
             .layer(timeout)
             .layer(ShieldLayer::new())
@@ -81,8 +81,8 @@ async fn service_builder_has_its_outermost_layer_first() {
 }
 
 #[tokio::test]
-async fn tonic_server_has_its_outermost_layer_first() {
-    assert_body_ends(async |listener, routes, timeout| {
+async fn body_survives_timeout_with_tonic_server_layers() {
+    assert_body_survives_timeout(async |listener, routes, timeout| {
         let server = Server::builder().layer(timeout).layer(ShieldLayer::new());
         let mut server = server.accept_http1(true);
         let routes = server.add_routes(routes.layer(from_fn(authenticate)).into());

@@ -1,5 +1,5 @@
-//! The features `sqlx`, `axum`, `actix-web` and `tonic`, which need a newer Rust than the library's
-//! own tests may use.
+//! Tests of the features `sqlx`, `axum`, `actix-web` and `tonic`. They are in this package because
+//! they need a newer Rust than the library does.
 
 mod layers;
 mod responses;

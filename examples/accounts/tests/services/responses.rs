@@ -17,10 +17,7 @@ async fn job() -> Result<(), LockError> {
 
 /// Returns each kind of error with its HTTP status and its gRPC code.
 async fn errors() -> [(LockError, u16, Code); 8] {
-    let builder = LockManager::builder()
-        .url("memory://")
-        .owner("secret")
-        .max_jobs(0);
+    let builder = LockManager::builder().url("memory://").owner("secret").max_jobs(0);
     let locks = builder.connect().await.unwrap();
     let _default = locks.set_default();
     let guard = locks.lock("secret").acquire().await.unwrap();

@@ -1,4 +1,4 @@
-//! `LockManagerBuilder::sqlx_pool` logs in as the pool does.
+//! `LockManagerBuilder::sqlx_pool` connects with the pool's connection options.
 
 use lock_runtime::{LockError, LockManager};
 use lock_test_postgres::PostgresServer;
@@ -16,7 +16,7 @@ async fn connect(options: PgConnectOptions) -> Result<LockManager, LockError> {
 }
 
 #[tokio::test]
-async fn certificates_come_from_files_or_from_pem() {
+async fn manager_uses_pool_certificates_from_files_or_pem() {
     let (mut server, authority) = (PostgresServer::start(), Authority::new());
     let (own, client) = (authority.identity(&["localhost"]), authority.identity(&["client"]));
     server.write("server.crt", &own.certificate);
@@ -47,7 +47,7 @@ async fn certificates_come_from_files_or_from_pem() {
 }
 
 #[tokio::test]
-async fn socket_directory_works_as_host_and_as_socket() {
+async fn manager_connects_through_unix_socket_of_pool() {
     let server = PostgresServer::start();
     let options: PgConnectOptions = server.url().parse().unwrap();
     let directory = server.sql("SHOW unix_socket_directories");
@@ -58,7 +58,7 @@ async fn socket_directory_works_as_host_and_as_socket() {
 }
 
 #[tokio::test]
-async fn manager_follows_rotated_password() {
+async fn manager_reconnects_with_new_password_of_pool() {
     let mut server = PostgresServer::start();
     let set_password = |server: &PostgresServer, password: &str| {
         server.sql(&format!(

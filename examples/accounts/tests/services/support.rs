@@ -1,4 +1,4 @@
-//! A database with bookings, and ways to stop a payment at a known point.
+//! A test database with bookings, and helpers that block a payment at `INSERT` or `COMMIT`.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use lock_tests::eventually;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection, Executor, PgConnection, PgPool};
 
-/// The bound for every wait, with enough margin for a busy machine.
+/// The timeout for every wait. It leaves enough margin for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
 pub struct Bank {
     pub server: PostgresServer,
-    /// Has one connection, so that a test notices what an earlier transaction has left on it.
+    /// The pool has only one connection, so that tests notice a transaction that was left open.
     pub pool: PgPool,
     pub locks: LockManager,
 }
@@ -35,7 +35,7 @@ impl Bank {
         Self { server, pool, locks }
     }
 
-    /// Returns the receipts. A booking that was rolled back leaves a gap.
+    /// Returns the receipt numbers. A booking that was rolled back leaves a gap in them.
     pub fn receipts(&self) -> String {
         self.server
             .sql("SELECT string_agg(receipt::text, ' ' ORDER BY receipt) FROM bookings")
@@ -69,7 +69,7 @@ impl Bank {
 
 pub async fn pool_for(url: &str) -> PgPool {
     let options = PgPoolOptions::new().max_connections(1).test_before_acquire(false);
-    // PgBouncer refuses this parameter, which sqlx sends by default.
+    // Unset `extra_float_digits`: sqlx sends it by default, and PgBouncer rejects it.
     let url = url.parse::<PgConnectOptions>().unwrap().extra_float_digits(None);
     options.connect_with(url).await.unwrap()
 }

@@ -63,7 +63,7 @@ async fn payment_takes_four_round_trips() {
         .set_default();
     pay(&pool, 0, "prepares the INSERT", 500).await.unwrap();
     proxy.set_rtt(RTT);
-    // A busy machine can only add time, so one quick payment is enough.
+    // Retry, because a busy machine can slow a payment down. One fast payment is proof enough.
     let mut customer = 0;
     eventually("a payment takes less than five round trips", SOON * 3, async || {
         drop(pool.acquire().await.unwrap());
@@ -109,7 +109,7 @@ async fn compensate() -> Result<i64, Error> {
 }
 
 #[tokio::test]
-async fn loss_during_commit_stops_body_and_returns_committed_value() {
+async fn call_returns_committed_value_if_lease_is_lost_during_commit() {
     let bank = Bank::open().await;
     let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel());
     let lose = async {
@@ -154,7 +154,7 @@ async fn commit_finishes_while_its_call_is_not_polled() {
 }
 
 #[tokio::test]
-async fn cancelled_begin_leaves_pool_queue() {
+async fn cancelled_begin_stops_waiting_for_pool_connection() {
     let bank = Bank::open().await;
     let busy = bank.pool.acquire().await.unwrap();
     let begin = async { tokio::time::timeout(Duration::from_millis(50), TiedTransaction::begin(&bank.pool)).await };
@@ -169,7 +169,7 @@ async fn cancelled_begin_leaves_pool_queue() {
 }
 
 #[tokio::test]
-async fn hung_commit_after_loss_is_awaited_for_five_seconds() {
+async fn call_with_lost_lease_waits_five_seconds_for_hung_commit() {
     let bank = Bank::open().await;
     let (blocker, began) = (bank.block_commits().await, Instant::now());
     let lose = async {
@@ -185,7 +185,7 @@ async fn hung_commit_after_loss_is_awaited_for_five_seconds() {
 }
 
 #[tokio::test]
-async fn commit_arriving_after_release_counts_for_run_once() {
+async fn run_once_returns_value_committed_after_force_release() {
     let bank = Bank::open().await;
     let proxy = Proxy::to_port(bank.server.port());
     let pool = pool_for(&bank.server.url_at(proxy.port())).await;
@@ -206,7 +206,7 @@ async fn commit_arriving_after_release_counts_for_run_once() {
 }
 
 #[tokio::test]
-async fn loss_during_plain_commit_is_reported_after_commit() {
+async fn lost_lease_is_reported_only_after_running_commit_finishes() {
     let bank = Bank::open().await;
     let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel::<()>());
     let body = async {
@@ -264,7 +264,7 @@ async fn committed_result_notifies_all_waiting_processes() {
             let locks = LockManager::connect(bank.server.url()).await.unwrap();
             let mut call = Box::pin(locks.lock("payment:1:a").run_once(HOUR, async { Ok::<i64, ()>(0) }));
             let waits = format!("SELECT count(*) = {count} FROM distributed_lock.waiter");
-            // The call is not polled afterwards, so only the release can notify the next one.
+            // This call is not polled again, so it cannot be the one that notifies the next waiter.
             poll_until(&mut call, bank.until(&waits)).await;
             others.push(call);
         }
@@ -293,7 +293,7 @@ async fn begin_after_loss_fails_and_leaves_connection_usable() {
 }
 
 #[tokio::test]
-async fn begin_without_lease_in_same_database_fails() {
+async fn begin_fails_unless_lock_is_held_in_same_database() {
     let bank = Bank::open().await;
     let begin = || TiedTransaction::begin(&bank.pool);
     assert_says(source(&begin().await), "outside of a locked body");
@@ -309,7 +309,7 @@ async fn begin_without_lease_in_same_database_fails() {
 }
 
 #[tokio::test]
-async fn failed_commit_rollback_and_drop_commit_nothing() {
+async fn failed_rolled_back_or_dropped_transaction_writes_nothing() {
     let bank = Bank::open().await;
     let booked = async || {
         let mut tx = TiedTransaction::begin(&bank.pool).await.unwrap();

@@ -1,5 +1,5 @@
-//! Runs `payments` on each framework, with clients that disconnect. Each run of the body draws a
-//! receipt number, so receipt 1 shows that it ran only once.
+//! Runs `payments` on each framework, with clients that disconnect. Each run of the body uses the
+//! next receipt number, so receipt 1 proves that the body ran only once.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tonic::{Code, Request};
 use crate::support::*;
 
 const FRAMEWORKS: [&str; 3] = ["axum", "actix-web", "tonic"];
-/// The time that a server gets to drop the handler of a disconnected client.
+/// How long to wait for a server to drop the handler of a disconnected client.
 const NOTICE: Duration = Duration::from_millis(300);
 
 struct Replica {
@@ -39,8 +39,8 @@ impl Replica {
         }
     }
 
-    /// Returns the receipt, or the HTTP status that the error has or corresponds to. Dropping the
-    /// future resets the connection or the stream.
+    /// Returns the receipt, or the error's HTTP status. gRPC errors are mapped to HTTP statuses.
+    /// Dropping the future disconnects the client.
     async fn pay(&self, id: &str) -> Result<i64, u16> {
         if self.is_grpc {
             return self.pay_with_grpc(id, SOON).await;
@@ -95,7 +95,7 @@ async fn body_finishes_after_client_disconnects() {
     }
 }
 
-/// actix-web has no timeout for handlers.
+/// actix-web is not tested, because it has no timeout for handlers.
 #[tokio::test]
 async fn body_finishes_after_request_deadline() {
     let bank = Bank::open().await;
@@ -111,7 +111,7 @@ async fn body_finishes_after_request_deadline() {
 }
 
 #[tokio::test]
-async fn sigterm_rejects_waiters_and_lets_abandoned_body_finish() {
+async fn sigterm_rejects_waiters_and_lets_running_body_finish() {
     for framework in FRAMEWORKS {
         let bank = Bank::open().await;
         let (mut old, new) = (Replica::start(&bank, framework), Replica::start(&bank, framework));
@@ -138,7 +138,7 @@ async fn lost_lease_is_not_reported_as_retryable() {
         let lose = async {
             bank.until_blocked().await;
             bank.locks.force_release("payment:1:a").await.unwrap();
-            // A manager that reconnects checks its leases at once.
+            // Force the manager to reconnect, which makes it detect the lost lease immediately.
             let sessions = "pg_stat_activity WHERE application_name = 'distributed-lock'";
             bank.server
                 .sql(&format!("SELECT pg_terminate_backend(pid) FROM {sessions}"));

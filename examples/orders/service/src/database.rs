@@ -1,5 +1,5 @@
-//! An orders table that rejects stale fencing tokens, as a real one would with `UPDATE orders SET
-//! state = ?, fence = ? WHERE id = ? AND fence <= ?`.
+//! An in-memory orders table that rejects writes with a stale fencing token. In SQL, this is
+//! `UPDATE orders SET state = ?, fence = ? WHERE id = ? AND fence <= ?`.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

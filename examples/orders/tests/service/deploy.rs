@@ -46,11 +46,11 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// Sends a request to one of these replicas. Any response other than success or a rejection due
-    /// to the order's state counts as a failure.
+    /// Sends a request to the next of `replicas`. Records a failure unless the status is 200, 204
+    /// or 409.
     fn send(&self, replicas: &RwLock<Vec<String>>, path: &str) -> Option<Response> {
         let (address, connection) = {
-            // Removing a replica blocks until this request has connected.
+            // The read lock keeps the replica in the list until this request has connected.
             let replicas = replicas.read().unwrap();
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % replicas.len().max(1);
             let address = replicas.get(turn)?;
@@ -138,7 +138,7 @@ async fn three_replicas_survive_rolling_deploy_under_load() {
                 replicas.write().unwrap().push(next.address.clone());
             }
             new.push(next);
-            // Old workers are still running and do not know the function of these jobs.
+            // The old replicas' workers are still running, and cannot run these jobs.
             balancer.request_reviews(8);
             // As in Kubernetes, the replica is told to stop and is removed from the load balancer
             // at the same time.
@@ -149,8 +149,8 @@ async fn three_replicas_survive_rolling_deploy_under_load() {
                 .write()
                 .unwrap()
                 .retain(|address| *address != replica.address);
-            // The service only guarantees responses if the load balancer reacts in time, which this
-            // one may not do on a busy machine.
+            // On a busy machine, removing the replica may take too long. Failed requests are then
+            // not the service's fault, so ignore them.
             if told.elapsed() > DRAIN / 2 {
                 late.push(replica.address.clone());
             }

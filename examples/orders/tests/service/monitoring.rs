@@ -129,7 +129,7 @@ async fn each_alert_fires_and_dashboard_shows_every_series() {
     drop(mail);
     prometheus.until_fires("DeadLetters");
 
-    // The stock-taking ran once and never runs again.
+    // `/stock` is not requested again, so its lock is no longer acquired.
     prometheus.until_fires("NotAcquired");
 
     shows_every_series(&prometheus);
@@ -137,7 +137,7 @@ async fn each_alert_fires_and_dashboard_shows_every_series() {
     // The server hangs until just before the counting replica's lease expires.
     eventually_blocking("the alert RenewedLate", DEADLINE * 2, || {
         let Some(left) = server.ttl("orders:counting") else {
-            // The previous hang was too long. The replica will reacquire the lock soon.
+            // The last pause made the lease expire. Wait for the replica to reacquire the lock.
             return false;
         };
         server.pause();

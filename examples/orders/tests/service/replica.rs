@@ -10,7 +10,7 @@ use std::time::Duration;
 use lock_tests::eventually_blocking;
 use lock_tests::process::Owned;
 
-/// Much longer than any response takes. The service itself responds within 5 s.
+/// The timeout for every wait. The service normally responds within 5 s.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The currently deployed version.
@@ -18,12 +18,11 @@ pub(crate) const CURRENT: &str = env!("CARGO_BIN_EXE_orders");
 /// The version that is being rolled out.
 pub(crate) const NEXT: &str = env!("CARGO_BIN_EXE_orders-next");
 
-/// The running service; killed on drop if it did not end by itself.
+/// A running service process, which is killed on drop.
 pub(crate) struct Orders {
     process: Owned,
     pub(crate) address: String,
-    /// The output so far and its reader. If nothing read the output, the service would fail when it
-    /// prints its next line.
+    /// The process's output so far. `reader` collects it, so that the process can keep printing.
     output: Arc<Mutex<String>>,
     reader: JoinHandle<()>,
 }
@@ -96,7 +95,6 @@ impl Orders {
     }
 }
 
-/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) status: u16,

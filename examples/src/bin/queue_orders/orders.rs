@@ -56,9 +56,10 @@ impl From<LockError> for ShopError {
     }
 }
 
-/// This function may run twice if a worker dies while running it, so it is idempotent: it sets
-/// values and never increments them. An error causes a retry, so return `Ok` if a retry cannot
-/// help. This example returns an error anyway, to show what happens.
+/// A job runs again if its worker dies, so this function must be idempotent.
+///
+/// An error causes a retry, so real code should return `Ok` if a retry cannot help. This example
+/// returns an error anyway, to show a dead letter.
 #[distributed_lock(
     key = "order:<order>",
     ttl = "2s",

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 
 use crate::Failure;
 
-/// The environment variable that makes a process a worker. It contains the worker's name and the id
-/// of the run.
+/// The environment variable that makes a process a worker. It contains the worker's name and the
+/// parent's process id.
 const ROLE: &str = "QUEUE_ORDERS_WORKER";
 /// The job lease: how soon another worker may claim the job of a killed worker.
 const LEASE: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ impl Worker {
     }
 }
 
-/// Returns the worker's name and the id of the run, if this process is a worker.
+/// Returns the worker's name and the parent's process id, if this process is a worker.
 pub(crate) fn role() -> Option<(String, u32)> {
     let role = env::var(ROLE).ok()?;
     let (name, run) = role.split_once(' ')?;

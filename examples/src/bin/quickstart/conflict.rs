@@ -46,10 +46,10 @@ async fn pack(replica: &Replica, order: u64, work: impl Future) {
     }
 }
 
-/// `"fail"`, the default.
+/// Demonstrates `on_conflict = "fail"`, the default.
 pub(crate) async fn fail([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     println!("1. on_conflict = \"fail\": the second caller gets an error immediately.");
-    // The holder packs until the others have tried, however slow the server is.
+    // The barrier makes the holder keep the lock until both other replicas have tried to get it.
     let all_tried = Barrier::new(3);
     let ship = async |replica: &Replica| {
         let result = ship_or_fail(replica, ORDER, &all_tried).await;

@@ -70,8 +70,7 @@ pub(crate) async fn refused([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
 
     let late = async {
         let asleep = async {
-            // The receiver is only dropped if the other replica failed, and then that error is
-            // returned.
+            // These channels fail only if the other replica fails, and `try_join!` reports that.
             let _ = holds.send(());
             let _ = woken.await;
         };
