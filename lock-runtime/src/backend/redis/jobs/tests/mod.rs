@@ -126,7 +126,7 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
     request.max_unsupported_time = Duration::ZERO;
     // Make the worker's entry expire in 1970.
     let member = format!("w:{}", request.worker_id);
-    let _: u8 = server.run(&["ZADD", "distributed-lock:{queue:shop:}:ended", "1", &member]);
+    let _: u8 = server.run(&["ZADD", &queue_key("ended"), "1", &member]);
     let leases = store.lease(&request, TIMEOUT).await.unwrap();
     assert_eq!(leases.dead, [lease.0]);
 }
