@@ -79,8 +79,7 @@ async fn waiters_fill_all_free_permits_together() {
 
 #[tokio::test]
 async fn writer_runs_between_earlier_and_later_readers() {
-    for topology in SERVERS {
-        let fixture = Fixture::remote(topology, ms(5)).await;
+    each_backend(async |fixture| {
         let (writers, locks) = (fixture.manager(), fixture.another_manager());
         let first = hold(writers).await;
         let early = readers(locks, 20);
@@ -98,7 +97,8 @@ async fn writer_runs_between_earlier_and_later_readers() {
         for reader in within(TIMEOUT, "the late readers", try_join_all(late)).await.unwrap() {
             assert!(reader.lease().fence() > fence);
         }
-    }
+    })
+    .await;
 }
 
 /// The server does not know about writers that wait inside the process, so the process itself must
