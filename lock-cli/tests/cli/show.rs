@@ -71,13 +71,13 @@ async fn check_cached_result(fixture: &Fixture) {
     charge(locks, 7).await.unwrap();
     let output = run(url, &["show", "charge:7"]);
     assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
-    assert_eq!(output.line("Cached"), "Cached result of operators::show::charge:");
+    assert_eq!(output.line("Cached"), "Cached result of cli::show::charge:");
     assert!(output.line("cached at").ends_with("s ago)"), "{output:?}");
     assert!(output.line("kept until").contains("(23h 5"), "{output:?}");
     let object = shown(url, "charge:7");
     let result = &object["result"];
     assert_eq!(object["status"], "not_held");
-    assert_eq!(result["function"], "operators::show::charge");
+    assert_eq!(result["function"], "cli::show::charge");
     assert_eq!(
         seconds_between(&result["cached_at"], &result["expires_at"]),
         DAY.as_secs()
@@ -118,7 +118,7 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
         let line = output.line(&first);
         assert!(line.contains(" delayed for "), "{line}");
         assert!(
-            line.ends_with(" 1/5 operators::show::remind mail:7 the mailbox 7 is full"),
+            line.ends_with(" 1/5 cli::show::remind mail:7 the mailbox 7 is full"),
             "{line}"
         );
         assert!(output.line(&second).contains(" 0/5 "), "{output:?}");

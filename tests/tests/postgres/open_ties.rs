@@ -101,8 +101,8 @@ async fn conflict_names_open_transaction_which_can_still_commit() {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
         let error = book_or_fail(locks, &transaction).await.unwrap_err();
-        assert_says(&error, "`postgres::open_ties::book_or_fail` in the process `one`");
-        assert_says(&error, "commit before the call");
+        assert_says(&error, "of `one` in `postgres::open_ties::book_or_fail`");
+        assert_says(&error, "commit that transaction first");
         transaction.assert_blocks(Err::<(), _>(error));
         let wanted = [(&["a"][..], 1), (&["b", "a"], 1), (&["a", "c"], 1), (&["a"], 2)];
         let calls = join_all(wanted.map(|wanted| book(locks, &transaction, wanted, SECOND)));
@@ -126,7 +126,7 @@ async fn conflict_names_transaction_whose_lease_has_ended() {
         let error = book(locks, &transaction, (&["a"], 2), Duration::ZERO)
             .await
             .unwrap_err();
-        assert_says(&error, "in the process `one`");
+        assert_says(&error, "of `one` in");
         transaction.assert_blocks(Err::<(), _>(error));
 
         // Readers do not block each other, but their transaction blocks a writer.
