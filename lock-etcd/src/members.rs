@@ -101,7 +101,8 @@ impl Members {
                 Ok(None) => return Err(last_error),
                 Err(_is_slow) => {}
             }
-            // The preferred member is slow or has failed, so let other requests start with the next.
+            // The preferred member is slow or has failed, so let other requests start with the
+            // next.
             let _ = (self.preferred).compare_exchange(first, (first + 1) % count, Ordering::Relaxed, Ordering::Relaxed);
         }
     }

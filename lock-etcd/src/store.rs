@@ -25,9 +25,11 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// - The ttl is needed to detect a changed ttl, because etcd may grant more than was requested.
 /// - The term is needed because a paused former leader can revoke leases that its successor has
-///   renewed (seen on 3.5.16 and 3.5.30). It cannot revoke leases that were created in a later term.
+///   renewed (seen on 3.5.16 and 3.5.30). It cannot revoke leases that were created in a later
+///   term.
 const LABEL_MASK: i64 = 0xFF_FFFF;
-/// The bits of the label that hold the ttl. If the ttl does not fit, each renewal replaces the lease.
+/// The bits of the label that hold the ttl. If the ttl does not fit, each renewal replaces the
+/// lease.
 const TTL_MASK: i64 = 0xFFFF;
 
 /// Locks in an etcd cluster, for

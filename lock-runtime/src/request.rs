@@ -320,7 +320,8 @@ impl LockRequest {
     /// application versions.
     ///
     /// Cannot be combined with [`shared`](Self::shared). Redlock and a
-    /// [`LockStore`](crate::store::LockStore) support only `permits(1)`, which is an exclusive lock.
+    /// [`LockStore`](crate::store::LockStore) support only `permits(1)`, which is an exclusive
+    /// lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

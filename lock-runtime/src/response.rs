@@ -72,7 +72,8 @@ impl LockError {
         }
     }
 
-    /// Returns a message for the client that reveals no key or holder. Logs the error if it is internal.
+    /// Returns a message for the client that reveals no key or holder. Logs the error if it is
+    /// internal.
     #[cfg(any(feature = "axum", feature = "actix-web", feature = "tonic"))]
     fn report(&self) -> &'static str {
         match self.kind() {

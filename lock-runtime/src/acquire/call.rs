@@ -76,7 +76,8 @@ pub(super) struct Call<'a> {
     was_refused: bool,
 }
 
-/// The last request for a position in the server's wait queue, and the subscription to its notifications.
+/// The last request for a position in the server's wait queue, and the subscription to its
+/// notifications.
 struct Position {
     claim: Claim,
     request: QueueRequest,
@@ -438,7 +439,8 @@ impl<'a> Call<'a> {
         handle.map(Some).ok_or_else(|| self.shut_down())
     }
 
-    /// Handles a refusal: joins the queue of the held key, or returns a conflict if the wait is over.
+    /// Handles a refusal: joins the queue of the held key, or returns a conflict if the wait is
+    /// over.
     pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
         let (id, queue_key, latency) = (self.id, self.queue_key(), timing.replied.since(timing.sent));
         (self.failing_since, self.was_refused) = (None, true);
@@ -504,7 +506,8 @@ impl<'a> Call<'a> {
         let (id, since) = (self.id, self.failing_since.unwrap_or(timing.sent));
         // A Redlock split vote is not an outage, because the servers have replied.
         let is_split = failure.kind == BackendErrorKind::Split;
-        // After a permanent error, wake all waiters, so that each gets the error from its own request.
+        // After a permanent error, wake all waiters, so that each gets the error from its own
+        // request.
         let room = if failure.kind.is_final() { usize::MAX } else { 0 };
         self.with(|queues| {
             if !is_split {
@@ -539,7 +542,8 @@ impl<'a> Call<'a> {
     fn back_off(&mut self, failure: BackendError, timing: Timing, limit: Duration) -> Result<(), LockError> {
         let since = *self.failing_since.get_or_insert(timing.sent);
         let give_up_at = self.backend_deadline(timing.sent, limit);
-        // These failures are slow or add load, so only a call that waits for the backend retries them.
+        // These failures are slow or add load, so only a call that waits for the backend retries
+        // them.
         let is_slow = matches!(
             failure.kind,
             BackendErrorKind::Unconfirmed | BackendErrorKind::Overloaded

@@ -15,7 +15,8 @@ use crate::options::Caller;
 use crate::sync::Mutex;
 
 const OPENS_AFTER: Duration = Duration::from_secs(5);
-/// Probes start before the breaker opens, to check that the whole backend is down and not just one node.
+/// Probes start before the breaker opens, to check that the whole backend is down and not just one
+/// node.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
 /// The size of the first batch of probes. Each probe has a random key. If one of three nodes is
 /// dead, the chance that all probes fail is 1 in 500,000.

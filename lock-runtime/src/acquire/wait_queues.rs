@@ -170,7 +170,8 @@ impl Queues {
         ids.into_iter().filter_map(|id| Some(*self.remove(id)?)).collect()
     }
 
-    /// Moves a call to the queue `name`, or out of its queue for `None`. Queues stay in arrival order.
+    /// Moves a call to the queue `name`, or out of its queue for `None`. Queues stay in arrival
+    /// order.
     pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
         let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| waiter.queue != name) else {
             return;

@@ -61,7 +61,8 @@ mod tests {
             lines(0..1_500, &mut throttle),
             [0, 5, 15, 35, 75, 155, 315, 615, 915, 1_215]
         );
-        // After `limit_delay`, the next event is logged within 30 s. A long pause resets the interval.
+        // After `limit_delay`, the next event is logged within 30 s. A long pause resets the
+        // interval.
         throttle.limit_delay(at(1_220));
         assert_eq!(lines(1_221..1_300, &mut throttle), [1_250]);
         assert_eq!(lines(2_000..2_010, &mut throttle), [2_000, 2_005]);

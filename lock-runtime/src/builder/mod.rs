@@ -13,9 +13,11 @@ use crate::backend::net::stream::Network;
 use crate::backend::net::tls::Tls;
 use crate::backend::settings::BackendSettings;
 use crate::backend::url::BackendAddress;
-use crate::store::LockStore;
 #[cfg(doc)]
-use crate::{error::LockError, manager::LockManager};
+use crate::error::LockError;
+#[cfg(doc)]
+use crate::manager::LockManager;
+use crate::store::LockStore;
 
 /// The settings of a [`LockManager`], from [`LockManager::builder`].
 ///
@@ -241,9 +243,10 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// The manager calls `credentials` when it opens a connection, one call at a time. The result is
-    /// cached for a second, plus the time that the call took. If the server rejects the password, the
-    /// manager calls again each second, so a password rotation does not fail lock calls.
+    /// The manager calls `credentials` when it opens a connection, one call at a time. The result
+    /// is cached for a second, plus the time that the call took. If the server rejects the
+    /// password, the manager calls again each second, so a password rotation does not fail lock
+    /// calls.
     ///
     /// If `credentials` returns an error, panics, or takes longer than 30 s, the backend is
     /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds. The first call
@@ -510,8 +513,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then returns
-    /// [`LockError::Unavailable`]. Zero means a single attempt. Default: only `wait` applies.
+    /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then
+    /// returns [`LockError::Unavailable`]. Zero means a single attempt. Default: only `wait`
+    /// applies.
     ///
     /// Detecting a hung server takes up to 2 s longer. The time to connect counts too, so allow a
     /// second or more for a distant server. The limit does not apply to leaders, periodic jobs,

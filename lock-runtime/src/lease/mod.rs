@@ -216,7 +216,8 @@ impl Lease {
             self.ensure_held()?;
             let failure = replies.borrow().clone();
             match failure {
-                // Check the deadline, because the reply may belong to a renewal sent before this call.
+                // Check the deadline, because the reply may belong to a renewal sent before this
+                // call.
                 None if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) => return Ok(()),
                 Some(reason) if now().since(asked) >= EXTEND_TIMEOUT => {
                     return Err(LockError::backend(Some(self.key().clone()), reason, None));

@@ -172,7 +172,8 @@ fn start_with_result(
 ) -> Option<Task<ReleaseOutcome>> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // Count as a held lease, so that a shutdown allows its whole grace period for caching the result.
+    // Count as a held lease, so that a shutdown allows its whole grace period for caching the
+    // result.
     let held = lease.context.held_leases.token();
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
     Some(start_for(leases, keys, async move {

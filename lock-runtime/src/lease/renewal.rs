@@ -298,7 +298,8 @@ fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime
     }
     let (tasks, lease) = (&lease.context.tasks, Arc::clone(lease));
     background.spawn(tasks.track_future(async move {
-        // Wait for the first release, so that this one cannot free the lock before the result is cached.
+        // Wait for the first release, so that this one cannot free the lock before the result is
+        // cached.
         #[cfg(feature = "once")]
         if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
             pending.released.cancelled().await;

@@ -176,8 +176,9 @@ impl TiedTransaction {
     /// Commits the transaction together with the result of a function with `once`, and returns
     /// `value`, which is the `T` that the function returns in `Ok`.
     ///
-    /// Later calls with this key get `value`, whatever the body does afterwards. If a lost lease stops
-    /// the body after the commit, this call also returns `value`, and `compensate` does not run.
+    /// Later calls with this key get `value`, whatever the body does afterwards. If a lost lease
+    /// stops the body after the commit, this call also returns `value`, and `compensate` does not
+    /// run.
     ///
     /// The encoded value is part of the SQL text, so it appears wherever statements are logged.
     ///

@@ -209,7 +209,8 @@ async fn refusal_moves_later_waiters_to_queue_of_held_key() {
         })
         .await,
     );
-    // The third call now polls `b`. The second call has moved to the queue of `a`, and sends nothing.
+    // The third call now polls `b`. The second call has moved to the queue of `a`, and sends
+    // nothing.
     let requests = backend.timeline(began);
     assert!(
         requests.ends_with("30: acquire a; 40: acquire a, acquire b"),

@@ -300,7 +300,8 @@ impl LeaseInner {
         }
     }
 
-    /// Registers a commit in flight. The call and a shutdown wait until the returned tokens are dropped.
+    /// Registers a commit in flight. The call and a shutdown wait until the returned tokens are
+    /// dropped.
     #[cfg(feature = "sqlx")]
     pub(crate) fn begin_commit(&self) -> [TaskTrackerToken; 2] {
         [self.signals().commits.token(), self.context.tasks.token()]

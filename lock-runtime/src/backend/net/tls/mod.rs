@@ -12,7 +12,9 @@ pub(crate) use self::client::{NO_PROVIDER, crypto_provider};
 #[cfg(feature = "tls")]
 pub(crate) use self::client::{TlsClient, advice};
 #[cfg(not(feature = "tls"))]
-use crate::{backend::invalid, error::LockError};
+use crate::backend::invalid;
+#[cfg(not(feature = "tls"))]
+use crate::error::LockError;
 
 /// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM text.
 ///
