@@ -8,11 +8,22 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Metadata, Subscriber};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 /// A subscriber that records all spans and events. Its clones share the record.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Traces(Arc<Kept>);
+
+impl Default for Traces {
+    fn default() -> Self {
+        // Keep a second subscriber alive. With only one, tracing could cache an event as disabled if
+        // a thread without a subscriber reaches it first.
+        static SECOND: OnceLock<Dispatch> = OnceLock::new();
+        SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
+        Self(Arc::default())
+    }
+}
 
 #[derive(Debug, Default)]
 struct Kept {

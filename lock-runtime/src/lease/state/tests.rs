@@ -258,6 +258,9 @@ async fn lease_handed_off_during_renewal_is_renewed_at_once() {
 #[tokio::test(start_paused = true)]
 async fn renewal_late_by_tenth_of_ttl_logs_warning() {
     let warnings = Warnings::default();
+    // With a single subscriber, tracing disables an event for good if a thread without a subscriber
+    // reaches it first.
+    let _second = tracing::Dispatch::new(Warnings::default());
     let _listening = tracing::subscriber::set_default(warnings.clone());
     for (late, warned) in [(SECOND, 0), (SECOND + Duration::from_nanos(1), 1)] {
         let lease = lease(&CallOptions::fail());
