@@ -348,4 +348,15 @@ mod tests {
         sleep(ms(1)).await;
         assert_eq!(backend.requests(), [Request::Release(AfterRelease::TakenFor(ms(300)))]);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn release_looks_for_waiters_after_long_hold() {
+        for (hold, is_contended) in [(ms(99), false), (ms(100), true)] {
+            let (backend, handle) = held(&CallOptions::fail());
+            sleep(hold).await;
+            drop(handle);
+            sleep(ms(1)).await;
+            assert_eq!(*backend.released_as_contended.lock().unwrap(), [is_contended]);
+        }
+    }
 }

@@ -43,6 +43,8 @@ pub(crate) struct MockBackend {
     log: Mutex<Vec<(Instant, String)>>,
     requests: Mutex<Vec<(Instant, Request)>>,
     pub(crate) parameters: Mutex<Vec<AcquireRequest>>,
+    /// The `is_contended` of each released claim.
+    pub(crate) released_as_contended: Mutex<Vec<bool>>,
     /// A notification and its arrival time. Only one subscriber receives it.
     pub(crate) notification: Arc<Mutex<Option<(Instant, Notification)>>>,
     /// For each renewal request so far, its number of locks and its timeout. Renewals always
@@ -266,6 +268,7 @@ impl Backend for MockBackend {
         let has_successor = release.successor.is_some();
         self.log(if has_successor { "pass on" } else { "release" }, claim);
         self.record(Request::Release(release.after));
+        self.released_as_contended.lock().unwrap().push(claim.is_contended);
         let scripted = self.releases.lock().unwrap().pop_front();
         let timeout = scripted.as_ref().map_or(Duration::from_secs(1), |(delay, _)| *delay);
         Box::pin(reply(scripted, timeout))

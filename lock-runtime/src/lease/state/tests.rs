@@ -8,7 +8,7 @@ use super::*;
 use crate::backend::memory::MemoryBackend;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::Clock;
-use crate::manager::mock_backend::unknown;
+use crate::manager::mock_backend::{MockBackend, ms, unknown, unwatched};
 use crate::options::{CallOptions, ResolvedOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -192,6 +192,34 @@ async fn reply_after_deadline_does_not_extend_lease() {
     advance(VALID).await;
     lease.apply_reply(now(), now(), Ok(Renewed::Extended));
     assert_eq!(lease.state(), LeaseState::Lost(LostReason::Expired));
+    assert_eq!(lease.deadline(), now());
+}
+
+#[tokio::test(start_paused = true)]
+async fn expiry_after_body_has_finished_is_no_loss() {
+    let lease = lease(&CallOptions::fail());
+    assert_eq!(lease.finish(), None);
+    advance(TTL).await;
+    assert!(lease.start_release());
+    assert_eq!(lease.state(), LeaseState::Ended);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_reports_commits_only_while_they_run() {
+    let lease = lease(&CallOptions::fail());
+    let commit = lease.signals().commits.token();
+    assert!(lease.commits().is_some());
+    drop(commit);
+    assert!(lease.commits().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewal_starts_at_most_tenth_of_its_period_early() {
+    let (_, manager) = MockBackend::default().manager();
+    let lease = unwatched(&manager, &CallOptions::fail().renew_every(ms(50)));
+    let due = lease.next_event().since(now());
+    assert!(!lease.begin_renewal(now().plus(due - ms(6))));
+    assert!(lease.begin_renewal(now().plus(due - ms(5))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,6 +246,14 @@ async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
     let short = lease(&CallOptions::fail().ttl(SECOND));
     short.apply_reply(now(), now(), failure(BackendErrorKind::Transient));
     assert_eq!(short.next_event().since(now()), SECOND / 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_lease_does_not_count_as_failing() {
+    let lease = lease(&CallOptions::fail());
+    lease.mark_lost(LostReason::Taken);
+    lease.apply_reply(now(), now(), unknown());
+    assert!(lease.progress.lock().failing.is_none());
 }
 
 #[tokio::test(start_paused = true)]
