@@ -76,6 +76,19 @@ async fn open_tied_transaction_keeps_lock_after_lease_ends() {
     .await;
 }
 
+/// `hold_at_least` keeps the holder's row after the release.
+#[tokio::test]
+async fn released_lease_cannot_tie_while_its_row_remains() {
+    each_way(async |fixture| {
+        let guard = fixture.manager().lock("a").hold_at_least(LONG).acquire().await.unwrap();
+        let lease = guard.lease().clone();
+        guard.release().await.unwrap();
+        let error = tie(&session(fixture.url(), "BEGIN").await, &lease).await.unwrap_err();
+        assert_eq!(error.code().unwrap().code(), Tie::LOST);
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn idle_tied_transaction_is_ended_after_one_ttl() {
     each_way(async |fixture| {

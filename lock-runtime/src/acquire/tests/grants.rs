@@ -102,7 +102,7 @@ async fn lost_lease_is_not_handed_off() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_grant_notification_is_not_used() {
-    for (request_number, delay, fence) in [(1, 199, 100), (1, 200, 7), (2, 199, 7)] {
+    for (request_number, delay, fence) in [(1, 199, 100), (1, 200, 7), (0, 199, 7), (2, 199, 7)] {
         let mut backend = MockBackend::default().acquires([BUSY, BUSY, granted()].map(|reply| (AT_ONCE, Ok(reply))));
         backend.has_wait_queues = true;
         let (backend, manager) = backend.manager();
