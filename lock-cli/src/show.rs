@@ -249,7 +249,7 @@ fn print_holder(held: &Held) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns when a result was cached and when it expires, by the local clock.
+/// Returns the times at which a result was cached and expires, by the local clock.
 fn result_times(result: &CachedResult) -> (Option<SystemTime>, Option<SystemTime>) {
     let now = SystemTime::now();
     let cached_at = result.age.and_then(|age| now.checked_sub(age));

@@ -148,8 +148,8 @@ impl Lease {
         }
     }
 
-    /// Returns when the Lease expires. If both this crate and another client have recorded a
-    /// holder, returns the later expiry.
+    /// Returns the time at which the Lease expires. If both this crate and another client have
+    /// recorded a holder, returns the later expiry.
     pub(crate) fn expiry(&self, now: u64) -> Expiry {
         let duration = self.0["spec"]["leaseDurationSeconds"].as_u64();
         let duration = duration.unwrap_or(DEFAULT_DURATION);
@@ -183,8 +183,8 @@ impl Lease {
         matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
-    /// Returns when certain fields were last written, according to `managedFields`. `owns` selects
-    /// the entries by their set of fields (`fieldsV1`).
+    /// Returns the time at which certain fields were last written, according to `managedFields`.
+    /// `owns` selects the entries by their set of fields (`fieldsV1`).
     fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
         let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
         let times = entries
@@ -299,9 +299,9 @@ impl Lease {
         Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
     }
 
-    /// Returns when this Lease may be deleted, if known: when it has expired and every API server's
-    /// clock has passed its `epoch`. If it were deleted sooner, an API server with a slow clock
-    /// could recreate it with a smaller epoch, and so with a smaller fencing token.
+    /// Returns the time at which this Lease may be deleted, if known: when it has expired and every
+    /// API server's clock has passed its `epoch`. If it were deleted sooner, an API server with a
+    /// slow clock could recreate it with a smaller epoch, and so with a smaller fencing token.
     pub(crate) fn deletable_at(&self, now: u64) -> Option<u64> {
         match self.expiry(now) {
             Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),

@@ -7,11 +7,12 @@
 //! As in Jepsen, an operation succeeds, fails, or has an unknown outcome. Failed operations are
 //! left out. An unknown one may take effect at any time after its start, or never.
 //!
-//! Unlike Jepsen's locks, a lease can end without a release ([`Action::Lose`]). That operation
-//! starts when the holder last saw its lease valid, and ends when the loss is recorded. A release
-//! also starts at the last moment when the lease was seen valid. A killed holder may lose its lease
-//! at any time after its last record. A hold that an unknown operation left behind ends before the
-//! same client is granted the lock again.
+//! Unlike Jepsen's locks, a lease can end without a release ([`Action::Lose`]). So these rules apply:
+//!
+//! - A loss or a release starts when the holder last saw its lease valid.
+//! - A loss ends when it is recorded.
+//! - A killed holder may lose its lease at any time after its last record.
+//! - A hold that an unknown operation left behind ends before the same client gets the lock again.
 
 mod events;
 mod fast;

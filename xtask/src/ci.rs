@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    accounts, bench, changes, dependencies, etcd, instructions, kubernetes, packages, programs, readme, release, test,
+    accounts, bench, changes, dependencies, etcd, fault_runs, instructions, kubernetes, packages, readme, release, test,
 };
 
 /// The minimum supported Rust version.
@@ -98,7 +98,7 @@ const STEPS: &[Step] = &[
     ("simulation", When::Changed(SIMULATED), simulation),
     ("accounts", When::Changed(PAYMENTS), accounts::test),
     ("payments", When::Changed(PAYMENTS), |shell| {
-        programs::payments(shell, 300)
+        fault_runs::payments(shell, 300)
     }),
     ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
     ("etcd", When::Changed(ETCD), etcd::check),
@@ -282,7 +282,7 @@ fn models(shell: &Shell) -> Result<()> {
 
 /// Runs the simulation's binary. Its tests have dependencies that would double the build time.
 fn simulation(shell: &Shell) -> Result<()> {
-    programs::simulation(shell, &["--seeds".into(), "300".into()])
+    fault_runs::simulation(shell, &["--seeds".into(), "300".into()])
 }
 
 /// Runs the simulation's tests with fifty times as many seeds.

@@ -7,13 +7,13 @@ mod ci;
 mod dependencies;
 mod etcd;
 mod expand;
+mod fault_runs;
 mod flags;
 mod fuzz;
 mod instructions;
 mod kubernetes;
 mod mutants;
 mod packages;
-mod programs;
 mod readme;
 mod release;
 mod safeguards;
@@ -50,9 +50,9 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Etcd(flags) => etcd::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
         Task::Expand { file } => expand::run(&shell, &file),
-        Task::Sim(flags) => programs::simulation(&shell, &flags.arguments),
-        Task::Chaos(flags) => programs::chaos(&shell, &flags.arguments),
-        Task::Payments { count } => programs::payments(&shell, count),
+        Task::Sim(flags) => fault_runs::simulation(&shell, &flags.arguments),
+        Task::Chaos(flags) => fault_runs::chaos(&shell, &flags.arguments),
+        Task::Payments { count } => fault_runs::payments(&shell, count),
         Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),
         Task::Bench(flags) => bench::run(&shell, &flags),
         Task::Mutants(flags) => mutants::run(&shell, &flags.arguments),

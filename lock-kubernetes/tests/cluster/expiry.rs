@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::support::{API_TIMEOUT, LONG_TTL, Namespace, secs};
 
-/// Retries until it acquires `key`, and returns when that happened. Each attempt uses a new store,
+/// Retries until it acquires `key`, and returns the time of that. Each attempt uses a new store,
 /// as a CronJob would.
 async fn take_over(namespace: &Namespace, key: &str) -> Instant {
     let is_granted = async || {

@@ -192,7 +192,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Returns when a waiter that does not poll sends a request of its own, to detect an outage.
+    /// Returns the time at which a waiter that does not poll sends a request of its own, to detect
+    /// an outage.
     fn next_look(&self, last_reply: Option<&LastReply>, now: BootInstant) -> BootInstant {
         let limit = self.options.wait.outage;
         if self.failing_since.is_some() || limit == Duration::MAX {
@@ -397,8 +398,8 @@ impl<'a> Call<'a> {
         REPLY_GRACE.max(self.latency() * 4)
     }
 
-    /// Returns when the call gives up if all further requests fail. `limit` caps the duration of
-    /// the outage.
+    /// Returns the time at which the call gives up if all further requests fail. `limit` caps the
+    /// duration of the outage.
     fn backend_deadline(&self, now: BootInstant, limit: Duration) -> BootInstant {
         let wait = self.options.wait;
         let patience = wait.backend.unwrap_or(RETRY_PERIOD).min(limit);

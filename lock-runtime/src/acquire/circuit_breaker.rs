@@ -108,7 +108,7 @@ impl Acquirer {
             drop(self.active_leases.start(async move {
                 let (context, request) = (acquirer.context(), AcquireRequest::new(PROBE_TTL));
                 let claim = context.probe_claim();
-                // If its future is dropped, the backend releases what the request may have locked.
+                // If a shutdown drops the acquire, the backend releases whatever it locked.
                 let reply = tokio::select! {
                     biased;
                     () = context.shutdown_started.cancelled() => return,

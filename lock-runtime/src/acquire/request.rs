@@ -76,7 +76,7 @@ impl Acquirer {
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
         let acquirer = Arc::clone(self);
         let task = async move {
-            // If its future is dropped, the backend releases what the request may have locked.
+            // If a shutdown drops the acquire, the backend releases whatever it locked.
             let reply = tokio::select! {
                 biased;
                 () = request.cancelled.cancelled() => return None,

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missing_lock_after_lost_reply_is_not_reported_lost() {
+    async fn retried_release_is_unconfirmed_if_first_may_have_applied() {
         for found in [Released::Missing, Released::Taken] {
             for (lost, expected) in [(Applied::Unknown, Released::Unconfirmed), (Applied::No, found)] {
                 let (_runtime, retries) = retries();

@@ -231,8 +231,8 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Parses a record. Also returns when it was written: at the attempt's start, or at its
-    /// failure.
+    /// Parses a record. Also returns the time at which it was written: at the attempt's start, or
+    /// at its failure.
     fn parse(record: &Record) -> Option<(Self, u64)> {
         let (tick_ms, count) = record.text.split_once(' ')?;
         let attempt = Self {

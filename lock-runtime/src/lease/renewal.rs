@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lease_registered_after_data_loss_is_renewed_at_once() {
+    async fn lease_granted_before_data_loss_is_renewed_once_registered() {
         let (backend, manager) = MockBackend::default().manager();
         let _driven = lease(&manager, &long_options());
         sleep(ms(1)).await;

@@ -108,12 +108,14 @@ impl MockBackend {
         (backend, Arc::new(ManagerInner::new(context, ClockSource::Simulated)))
     }
 
-    /// Returns when the acquires were sent, in milliseconds after `began`, rounded down to tens.
+    /// Returns the times at which the acquires were sent, in milliseconds after `began`, rounded
+    /// down to tens.
     pub(crate) fn acquired(&self, began: Instant) -> Vec<u128> {
         self.times(began, |request| matches!(request, Request::Acquire(_)))
     }
 
-    /// Returns when the releases were sent, in milliseconds after `began`, rounded down to tens.
+    /// Returns the times at which the releases were sent, in milliseconds after `began`, rounded
+    /// down to tens.
     pub(crate) fn released(&self, began: Instant) -> Vec<u128> {
         self.times(began, |request| matches!(request, Request::Release(_)))
     }

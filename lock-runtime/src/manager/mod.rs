@@ -314,7 +314,7 @@ impl LockManager {
         self.acquire_if(keys.into(), options, None)
     }
 
-    /// Like [`acquire`](Self::acquire), but fails with the error of `precondition`. A re-entrant
+    /// Like [`acquire`](Self::acquire), but fails if `precondition` fails. A re-entrant
     /// call skips that check.
     pub(crate) fn acquire_if(
         &self,

@@ -23,7 +23,7 @@ async fn try_now(request: LockRequest) -> Option<LockGuard> {
     soon("a reply", request.try_acquire()).await.unwrap()
 }
 
-/// Starts a request that must wait. Returns when the backend knows that it waits.
+/// Starts a request that must wait. Returns once the backend knows that it waits.
 async fn waiting(locks: &LockManager, request: LockRequest) -> JoinHandle<Result<LockGuard, LockError>> {
     let waiters = async || locks.inspect(KEY).await.unwrap().map_or(0, |holder| holder.waiters());
     let before = waiters().await;

@@ -22,7 +22,7 @@ async fn checking(locks: LockManager) -> Result<Instant, LockError> {
     Ok(Instant::now())
 }
 
-/// Starts a call, and returns when it is in the wait queue.
+/// Starts a call, and returns once it is in the wait queue.
 async fn waiting(locks: &LockManager) -> JoinHandle<Result<Instant, LockError>> {
     let mut call = Box::pin(woken(locks.clone()));
     poll_until(&mut call, until_waited_for(locks, "job")).await;

@@ -119,7 +119,7 @@ async fn simultaneous_multi_key_waiters_do_not_block_each_other() {
 /// The multi-key call joins the queue for `a` when the previous waiter releases, without ever being
 /// refused that key.
 #[tokio::test]
-async fn multi_key_waiter_after_release_does_not_deadlock_nested_call() {
+async fn multi_key_waiter_queued_by_release_does_not_block_nested_call() {
     each_backend(async |fixture| {
         let (locks, other) = (fixture.manager(), fixture.another_manager());
         let b = other.lock("b").ttl(LONG).acquire().await.unwrap();

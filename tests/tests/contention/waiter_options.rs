@@ -108,7 +108,7 @@ async fn unrenewed_lease_gets_full_ttl_after_long_wait() {
 }
 
 #[tokio::test]
-async fn unrenewed_lease_expires_despite_renewing_previous_holder() {
+async fn never_renew_waiter_does_not_inherit_renewals() {
     each_backend(async |fixture: Fixture| {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;

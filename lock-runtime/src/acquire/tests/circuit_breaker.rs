@@ -12,8 +12,8 @@ fn unconfirmed() -> BackendResult<Acquired> {
     failed(BackendErrorKind::Unconfirmed, Applied::No)
 }
 
-/// Makes a call at each of `times`, in milliseconds. Returns when the breaker rejected a call, and
-/// when it sent a probe.
+/// Makes a call at each of `times`, in milliseconds. Returns the times at which the breaker
+/// rejected a call, and when it sent a probe.
 async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) -> (Vec<u64>, Vec<u128>) {
     let (backend, manager) = backend.manager();
     let (began, mut rejected) = (Instant::now(), Vec::new());

@@ -61,7 +61,7 @@ fn advice(error: &Error, cause: &str) -> String {
     let advice = match rustls {
         // Skip `tls::advice`, because its text for this error is about Redis URLs.
         Some(rustls::Error::InvalidMessage(_)) => None,
-        // Skip `tls::advice`, which suggests a client certificate. That helps only with Redis.
+        // Skip `tls::advice`, because its hint about client certificates applies only to Redis.
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::HandshakeFailure)) => Some(
             "TLS: the server and the crypto provider have no algorithm in common; if the server's key is ECDSA P-521, use the feature `tls-aws-lc-rs`; otherwise check the server's key, `ssl_ciphers` and `ssl_ecdh_curve`",
         ),

@@ -375,7 +375,7 @@ impl LeaseInner {
         drop(tokens);
     }
 
-    /// Returns when the renewal task must next check this lease.
+    /// Returns the time at which the renewal task must next check this lease.
     pub(crate) fn next_event(&self) -> BootInstant {
         let progress = self.progress.lock();
         match progress.state {
@@ -392,8 +392,8 @@ impl LeaseInner {
         self.progress.lock().is_released
     }
 
-    /// Returns when the last successful acquire or renewal was sent, minus the allowance for clock
-    /// drift.
+    /// Returns the time at which the last successful acquire or renewal was sent, minus the
+    /// allowance for clock drift.
     pub(crate) fn last_confirmed(&self) -> BootInstant {
         BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }

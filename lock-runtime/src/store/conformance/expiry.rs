@@ -90,7 +90,7 @@ pub(super) async fn renew_can_lengthen_the_ttl(subject: &Subject<impl LockStore>
     Err("`renew` with a longer ttl did not return `Held`".to_owned())
 }
 
-/// Fails if the lock that `token` holds for `LONG_TTL` expires as early as a lock with `ttl`.
+/// Checks that `token` still holds its lock after a second lock with `ttl` has expired.
 async fn ensure_outlasts(subject: &Subject<impl LockStore>, token: &str, ttl: Duration, method: &str) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let timer = format!("{key}-timer");

@@ -94,7 +94,7 @@ impl Hold {
         self.keys.iter().find(|key| other.keys.contains(key))
     }
 
-    /// Whether both may hold a lock at the same time. One claim must not back two holds.
+    /// Whether both may hold a lock at the same time. Two holds of one claim always conflict.
     fn is_compatible(&self, other: &Self) -> bool {
         self.mode.is_compatible(other.mode) && (self.value.is_none() || self.value != other.value)
     }

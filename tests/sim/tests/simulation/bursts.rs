@@ -115,7 +115,7 @@ fn job(locks: &LockManager) -> LockRequest {
     locks.lock("job").wait(ms(3_000))
 }
 
-/// Returns when the body began and when it ended.
+/// Returns the times at which the body began and ended.
 async fn hold(request: LockRequest, time: Duration) -> (Instant, Instant) {
     let body = async {
         let began = Instant::now();
@@ -343,7 +343,7 @@ async fn inspect_counts_all_waiters_for_common_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_key_waiters_blocked_elsewhere_do_not_starve_common_key() {
+async fn calls_blocked_on_one_key_leave_their_other_key_usable() {
     const CALLS: u32 = 1_100;
     let [locks, other] = managers(RTT).await;
     let _stock = other.lock("stock").acquire().await.unwrap();

@@ -105,9 +105,9 @@ BEGIN
   RETURN true;
 END $$;
 
--- Returns when a holder's lease ends or ended. Normally that is `until`. But `hold_at_least` can
--- keep the lock held after its release. In such a row, `until` includes that extra time and
--- `ttl_ms` stores it, so subtract `ttl_ms` to get the time of the release.
+-- Returns the time at which a holder's lease ends or ended. Normally that is `until`. But
+-- `hold_at_least` can keep the lock held after its release. In such a row, `until` includes that
+-- extra time and `ttl_ms` stores it, so subtract `ttl_ms` to get the time of the release.
 CREATE OR REPLACE FUNCTION distributed_lock.lease_end(
   is_released boolean, until timestamptz, ttl_ms bigint)
 RETURNS timestamptz LANGUAGE sql STABLE

@@ -11,7 +11,8 @@ async fn late_replies_keep_connection_alive() {
     let backend = backend(&server);
     let deadline = backend.deadline(LONG).unwrap();
     let connection = backend.0.topology.connection(NAME, &deadline).await.unwrap();
-    // BLPOP blocks only this connection, so a new one would reply sooner.
+    // BLPOP delays this connection's replies. A new connection would reply first, but this one is
+    // still alive.
     let slow = cmd("BLPOP").arg(("nothing", "0.1")).clone();
     for _ in 0..30 {
         drop(timeout(Duration::ZERO, connection.run_command(&slow, &deadline)).await);
