@@ -37,6 +37,11 @@
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests may panic")
 )]
 
+// rustdoc lists methods in the order of their modules, so the basic ones come first.
+mod builder;
+mod manager;
+mod request;
+
 mod acquire;
 #[cfg(feature = "__admin")]
 #[doc(hidden)]
@@ -55,7 +60,6 @@ mod backend;
     allow(dead_code, reason = "some items are used only by Redis")
 )]
 mod background;
-mod builder;
 mod call;
 mod context;
 mod duration;
@@ -75,13 +79,11 @@ pub mod jobs;
 mod key;
 mod key_validation;
 mod lease;
-mod manager;
 #[cfg(feature = "once")]
 mod once;
 mod options;
 #[cfg(feature = "postgres")]
 pub mod postgres;
-mod request;
 mod response;
 mod shield;
 pub mod store;

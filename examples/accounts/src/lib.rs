@@ -21,7 +21,12 @@ pub enum Error {
 }
 
 /// Returns the number of the receipt. `id` is the client's idempotency key.
-#[distributed_lock(key = "payment:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+#[distributed_lock(
+    key = "payment:<customer>:<id>",
+    on_conflict = "retry",
+    once = "24h",
+    fingerprint = cents.to_be_bytes(),
+)]
 pub async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
     let receipt = book(&mut tx, customer, cents).await?;

@@ -18,7 +18,7 @@ impl LockRequest {
     /// Runs `job` at the times of a cron `expression`, on one of the replicas that call this method
     /// with the same key. Returns `Ok` when the manager shuts down. Requires the feature `cron`.
     ///
-    /// This is [`every`](Self::every) with the planned times as its ticks. Runs never overlap, and
+    /// This is [`every`](Self::every) with the planned times as its ticks. Runs hold the lock, and
     /// a failed run is retried.
     ///
     /// ```

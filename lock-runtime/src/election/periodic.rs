@@ -89,8 +89,8 @@ impl LockRequest {
     ///
     /// - When `every` starts, it runs the most recent tick, unless that tick has already succeeded.
     ///   Older ticks are skipped, and so are ticks that pass during a long run or an outage.
-    /// - Runs never overlap, and no tick runs after a later one has succeeded. As with
-    ///   [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
+    /// - Runs overlap only after a lost lease, and no tick runs after a later one has succeeded. As
+    ///   with [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
     ///   is due, or up to [`attempts`](Self::attempts). The backoff starts at 1 s, and doubles up
     ///   to an hour. The lock is free in between. Failures are logged as warnings.

@@ -32,7 +32,12 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 /// use lock_runtime::{distributed_lock, postgres::TiedTransaction};
 /// # type Error = Box<dyn std::error::Error + Send + Sync>;
 ///
-/// #[distributed_lock(key = "payment:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+/// #[distributed_lock(
+///     key = "payment:<customer>:<id>",
+///     on_conflict = "retry",
+///     once = "24h",
+///     fingerprint = cents.to_be_bytes(),
+/// )]
 /// async fn pay(pool: &sqlx::PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
 ///     let mut tx = TiedTransaction::begin(pool).await?;
 ///     let book = sqlx::query_scalar("INSERT INTO bookings (customer, cents) VALUES ($1, $2) RETURNING receipt");

@@ -9,7 +9,12 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS bookings (receipt bigserial, customer bigint, cents bigint)";
 
 /// Returns the number of the receipt. `id` is the client's idempotency key.
-#[distributed_lock(key = "payment:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+#[distributed_lock(
+    key = "payment:<customer>:<id>",
+    on_conflict = "retry",
+    once = "24h",
+    fingerprint = cents.to_be_bytes(),
+)]
 async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
     let book = sqlx::query_scalar("INSERT INTO bookings (customer, cents) VALUES ($1, $2) RETURNING receipt");
