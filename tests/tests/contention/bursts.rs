@@ -106,6 +106,9 @@ async fn writer_runs_between_earlier_and_later_readers() {
 #[tokio::test]
 async fn reader_does_not_overtake_writers_of_own_process() {
     const WRITERS: u32 = 12;
+    // The server dates a position from the moment its request arrives, so a request that is delayed
+    // makes its writer look younger. This head start outlasts the delays of a busy machine.
+    const HEAD_START: Duration = Duration::from_secs(5);
     let fixture = with_high_latency(Topology::Postgres).await;
     let trial = async |number: u32| {
         let (written, request) = (AtomicU32::new(0), || {
@@ -113,7 +116,13 @@ async fn reader_does_not_overtake_writers_of_own_process() {
         });
         let write = |_| {
             request().run(async {
-                tokio::time::sleep(ms(u64::from(number) * 5)).await;
+                let is_first = written.load(Ordering::Relaxed) == 0;
+                tokio::time::sleep(if is_first {
+                    HEAD_START
+                } else {
+                    ms(u64::from(number) * 5)
+                })
+                .await;
                 written.fetch_add(1, Ordering::Relaxed);
             })
         };
