@@ -32,7 +32,10 @@ async fn main() -> Result<()> {
         let locked = client.lock(name, Some(LockOptions::new().with_lease(lease))).await?;
         anyhow::Ok(locked.key().to_vec())
     };
-    let unlock = async |key| anyhow::Ok(drop(client.clone().unlock(key).await?));
+    let unlock = async |key| {
+        client.clone().unlock(key).await?;
+        anyhow::Ok(())
+    };
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS {
         let round_trip = time(async { Ok(client.clone().get("nothing", None).await?) }).await?;
