@@ -8,10 +8,13 @@ use lock_tests::{TIMEOUT, eventually, within};
 use crate::support::*;
 
 #[tokio::test]
-async fn concurrent_first_connects_all_succeed() {
+async fn concurrent_first_connects_install_schema_once() {
     for database in [TestDatabase::new(), TestDatabase::pooled()] {
         let replicas = (0..6).map(|_| LockManager::connect(database.url()));
         futures_util::future::try_join_all(replicas).await.unwrap();
+        let functions_replaced_later = "SELECT count(*) FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
+            WHERE nspname = 'distributed_lock' AND NOT p.xmin = n.xmin";
+        assert_eq!(database.sql(functions_replaced_later), "0");
     }
 }
 

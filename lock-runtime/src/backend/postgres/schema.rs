@@ -59,7 +59,18 @@ const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     // No BEGIN is needed, because statements sent in one message run in one transaction.
     // `RESET ALL` undoes the session settings that this connection may have made for lock requests.
-    let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP}; {SCHEMA}");
+    // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that start
+    // together would install the schema one after another, and the last ones would time out.
+    let script = format!(
+        "RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
+        DO $install$ BEGIN
+            PERFORM pg_advisory_xact_lock(1819239274, 0);
+            IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
+                IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {VERSION}) THEN RETURN; END IF;
+            END IF;
+            EXECUTE $schema${SCHEMA}$schema$;
+        END $install$"
+    );
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());
     };
