@@ -11,10 +11,10 @@ use super::Acquirer;
 use super::hand_off::{HAND_OFF_PERIOD, MAX_FENCES};
 use super::multi_key::ContendedKeys;
 use super::request::{Grant, Request, Timing};
-use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
+use super::wait_queues::{CallId, LastReply, QueueName, Queues, RequestState, Waiter};
 use crate::backend::{
-    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, QueueRequest, REPLY_GRACE,
-    REPLY_TIMEOUT, Refusal, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, Notification, POSITION_TTL, QueueRequest,
+    REPLY_GRACE, REPLY_TIMEOUT, Refusal, SubscribeTo, Subscription,
 };
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
@@ -33,9 +33,6 @@ const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 /// The longest poll interval of a waiter that is in the server's wait queue.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the server keeps a waiter's queue position after its last poll. The time is short,
-/// because the waiter may have died. It also limits the first ttl of a lock that a release grants.
-const POSITION_TTL: Duration = Duration::from_millis(1_500);
 /// A waiter that times out reuses its queue's last refusal as its error, up to this age.
 const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
 /// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
@@ -125,7 +122,7 @@ impl<'a> Call<'a> {
             arrived: now,
             queue: None,
             is_stored: false,
-            is_requesting: false,
+            request: RequestState::None,
             is_woken: false,
             handed_off: None,
             changed: Arc::clone(&self.changed),
@@ -289,7 +286,7 @@ impl<'a> Call<'a> {
             if let Some(grant) = waiter.handed_off.take() {
                 return Some(Err(grant));
             }
-            waiter.is_requesting = true;
+            waiter.request = RequestState::Spawned;
             waiter.claim.is_contended |= calls.is_some();
             waiter.claim.value.stamp();
             let waited = calls.map_or(Duration::ZERO, |_| sent.since(waiter.arrived));
@@ -565,7 +562,7 @@ impl<'a> Call<'a> {
         let new = (!keeps_position).then(|| acquirer.context().new_claim(self.keys.clone(), self.options));
         let stored = self.with(|queues| {
             let waiter = queues.waiters.get_mut(&self.id)?;
-            waiter.is_requesting = false;
+            waiter.request = RequestState::None;
             let old = new.map(|new| std::mem::replace(&mut waiter.claim, new));
             Some(old.filter(|_| std::mem::take(&mut waiter.is_stored)))
         })?;

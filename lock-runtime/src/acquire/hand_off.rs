@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::request::Grant;
-use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter};
+use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, RequestState, WaitQueues, Waiter};
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::fence::Fence;
@@ -30,7 +30,8 @@ impl Waiters for WaitQueues {
             return false;
         }
         self.with(|queues| {
-            let Some((id, next)) = queues.idle_first(&QueueName::exclusive(lease.key().name().into())) else {
+            let first = queues.first(&QueueName::exclusive(lease.key().name().into()));
+            let Some((id, next)) = first.filter(|(_, next)| next.is_idle()) else {
                 return false;
             };
             let options = next.options.lease;
@@ -85,7 +86,12 @@ impl Waiters for WaitQueues {
             }
             queues.wake(woken);
             let calls = queues.by_name.get(&exclusive).filter(is_waiting)?.calls.len() as u64;
-            let (_, next) = queues.idle_first(&exclusive)?;
+            // A request that is only spawned reaches the server after this release, and a newer
+            // call could get in between.
+            let is_unknown_to_server = |next: &Waiter| !next.is_stored && next.request != RequestState::Sent;
+            let (_, next) = queues
+                .first(&exclusive)
+                .filter(|(_, next)| is_unknown_to_server(next))?;
             next.is_stored = self.has_positions;
             next.is_stored.then(|| Successor {
                 value: next.claim.value.clone(),
@@ -97,10 +103,9 @@ impl Waiters for WaitQueues {
 }
 
 impl Queues {
-    /// Returns the first waiter of a queue, if it is idle.
-    fn idle_first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
+    /// Returns the first waiter of a queue.
+    fn first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
         let id = *self.by_name.get(name)?.calls.first()?;
-        let waiter = self.waiters.get_mut(&id)?;
-        waiter.is_idle().then_some((id, waiter))
+        Some((id, self.waiters.get_mut(&id)?))
     }
 }

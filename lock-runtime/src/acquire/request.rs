@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber;
 
 use super::hand_off::HAND_OFF_PERIOD;
-use super::wait_queues::CallId;
+use super::wait_queues::{CallId, RequestState};
 use super::{Acquirer, multi_key};
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, Fences};
 use crate::background::clock::BootInstant;
@@ -76,6 +76,7 @@ impl Acquirer {
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
         let acquirer = Arc::clone(self);
         let task = async move {
+            acquirer.record_sent(request.call);
             // If a shutdown drops the acquire, the backend releases whatever it locked.
             let reply = tokio::select! {
                 biased;
@@ -98,6 +99,14 @@ impl Acquirer {
         }
         let backend = &self.context().backend;
         backend.acquire(&request.claim, &request.acquire, request.timeout).await
+    }
+
+    fn record_sent(&self, call: CallId) {
+        self.queues.with(|queues| {
+            if let Some(waiter) = queues.waiters.get_mut(&call) {
+                waiter.request = RequestState::Sent;
+            }
+        });
     }
 
     /// Records whether the server now stores the claim. Releases the claim if the call has ended.

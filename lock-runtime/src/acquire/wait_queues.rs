@@ -95,8 +95,7 @@ pub(super) struct Waiter {
     /// The server may have a lock or a position for `claim`. Whoever removes this waiter must
     /// release the claim, or turn it into a lease.
     pub(super) is_stored: bool,
-    /// The call has sent a request, and has not seen the reply yet.
-    pub(super) is_requesting: bool,
+    pub(super) request: RequestState,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
     pub(super) is_woken: bool,
@@ -108,10 +107,20 @@ pub(super) struct Waiter {
     pub(super) _guards: (DropGuard, TaskTrackerToken),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestState {
+    /// The call has seen the reply to its last request, if it has sent one.
+    None,
+    /// The request waits for the background thread.
+    Spawned,
+    /// The backend has the request, or the call has not seen the reply yet.
+    Sent,
+}
+
 impl Waiter {
     /// Returns true if the server does not store the claim, and no request is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        !self.is_stored && !self.is_requesting
+        !self.is_stored && self.request == RequestState::None
     }
 }
 

@@ -62,6 +62,9 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 /// How long a request waits for its reply by default. It fails sooner if the backend detects that
 /// the connection is dead.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
+/// How long the server keeps a waiter's queue position after its last poll. The time is short,
+/// because the waiter may have died. It also limits the first ttl of a lock that a release grants.
+pub(crate) const POSITION_TTL: Duration = Duration::from_millis(1_500);
 /// How long a call still waits for a reply after its deadline. The call must return within 1 s of
 /// the deadline.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
@@ -238,12 +241,6 @@ pub(crate) struct Successor {
     pub(crate) value: OwnerToken,
     pub(crate) waited: Duration,
     pub(crate) calls: u64,
-}
-
-impl Successor {
-    /// How long the successor's position lasts. It is short, because the waiter normally sends its
-    /// own request at once.
-    pub(crate) const POSITION_TTL: Duration = Duration::from_millis(250);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -196,6 +196,25 @@ async fn release_adds_next_waiter_to_server_queue_if_absent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn release_adds_next_waiter_whose_request_will_follow_it() {
+    let mut backend = MockBackend::default().acquires([(ms(10), Ok(granted()))]);
+    backend.has_wait_queues = true;
+    let (backend, manager) = backend.manager();
+    let (options, began) = (waiting(LONG), Instant::now());
+    let mut next = pin!(acquire(&manager, &options));
+    let holder = tokio::select! {
+        biased;
+        holder = acquire(&manager, &options) => holder.unwrap(),
+        _ = &mut next => panic!("the second call has overtaken the first"),
+    };
+    // The waiter is not polled until its request is due, as on a thread that was paused.
+    sleep(ms(190)).await;
+    drop(holder);
+    assert!(timeout(ms(1), next).await.is_err());
+    assert_eq!(backend.timeline(began), "0: acquire k; 200: pass on k, acquire k");
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_exclusive_waiter_requests_hand_off_tokens_and_direct_grant() {
     let usual = waiting(ms(600));
     for (options, fences, grant_ttl) in [(usual, 3, 2_500), (usual.never_renew(), 3, 0), (usual.shared(), 1, 0)] {

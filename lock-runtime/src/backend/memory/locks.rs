@@ -12,8 +12,8 @@ use super::jobs::NamespaceJobs;
 use super::unix_time::Origin;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Record, RecordKind, Refusal, Release, Released,
-    Renewed, Successor,
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, Record, RecordKind, Refusal,
+    Release, Released, Renewed,
 };
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
@@ -191,7 +191,7 @@ impl LockTable {
                     value: successor.value,
                     calls: successor.calls,
                     since: (now.minus(successor.waited), number),
-                    valid_until: now.plus(Successor::POSITION_TTL),
+                    valid_until: now.plus(POSITION_TTL),
                 });
             }
             // With `hold_at_least`, the first waiter must learn when the lock will be free.

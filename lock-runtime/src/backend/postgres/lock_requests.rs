@@ -7,7 +7,9 @@ use serde_derive::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::json::millis;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Refusal, Successor};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, Refusal, Successor,
+};
 use crate::holder::{HeldLock, OpenTie, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
@@ -123,7 +125,7 @@ impl<'a> Acquire<'a> {
             waited_ms: Some(millis(successor.waited)),
             position: Some(Position {
                 calls: successor.calls,
-                position_ms: millis(Successor::POSITION_TTL),
+                position_ms: millis(POSITION_TTL),
                 keeps_free_keys: true,
             }),
             ..Self::for_value(vec![name], &successor.value, &AcquireRequest::new(Duration::ZERO))

@@ -12,7 +12,7 @@ use super::{RedisBackend, micros, millis, reply, unless_forbidden};
 use crate::backend::cleanup::Server;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{
-    AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT, Release, Released, Successor,
+    AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, POSITION_TTL, REPLY_TIMEOUT, Release, Released,
 };
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -52,7 +52,7 @@ impl Server for RedisBackend {
         if let Some(successor) = release.successor {
             script = script
                 .arg(("successor", TokenArg(&successor.value), micros(successor.waited)))
-                .arg((millis(Successor::POSITION_TTL), 0, 0, successor.calls, 0))
+                .arg((millis(POSITION_TTL), 0, 0, successor.calls, 0))
                 .arg(&self.0.subscriptions.granted_channel);
         }
         script.written = written;
