@@ -106,23 +106,23 @@ pub(super) async fn release<S: Server>(
     release: Release,
     ttl: Duration,
 ) -> BackendResult<Released> {
-    let (releases, release) = (server.releases(), &release);
-    let send = |after, timeout| async move {
-        let reply = server
-            .send_release(
-                claim,
-                Release {
-                    after,
-                    ..release.clone()
-                },
-                timeout,
-            )
-            .await;
-        // The release will be retried later, so the next acquire may reach the server first.
-        if reply.is_err() && after == AfterRelease::Nothing {
-            releases.record_released(claim.value.token);
+    let (releases, mut successor) = (server.releases(), release.successor);
+    let send = |after, timeout| {
+        // Only the first attempt names the successor. By the next one, that waiter may have given
+        // up its claim, whose position would then block the lock until it expires.
+        let attempt = Release {
+            after,
+            successor: successor.take(),
+            written: release.written.clone(),
+        };
+        async move {
+            let reply = server.send_release(claim, attempt, timeout).await;
+            // The release will be retried later, so the next acquire may reach the server first.
+            if reply.is_err() && after == AfterRelease::Nothing {
+                releases.record_released(claim.value.token);
+            }
+            reply
         }
-        reply
     };
     let released = releases.release_now(release.after, send).await;
     released.map_err(|(error, after)| releases.release_later(error, after, ttl, sender(server, claim)))
@@ -133,5 +133,58 @@ fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
     move |after, timeout| {
         let owned = Arc::clone(&owned);
         Box::pin(async move { owned.0.send_release(&owned.1, Release::new(after), timeout).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Key;
+    use crate::backend::{OwnerToken, Successor};
+    use crate::manager::mock_backend::{MockBackend, active_leases};
+    use crate::sync::Mutex;
+
+    /// Fails the first release, and records for each release whether it named a successor.
+    #[derive(Clone, Default)]
+    struct FailsOnce(ReleaseRetries, Arc<Mutex<Vec<bool>>>);
+
+    impl Server for FailsOnce {
+        type Request = ();
+
+        fn releases(&self) -> &ReleaseRetries {
+            &self.0
+        }
+
+        async fn send_release(&self, _: &Claim, release: Release, _: Duration) -> BackendResult<Released> {
+            let mut sent = self.1.lock();
+            sent.push(release.successor.is_some());
+            match sent.len() {
+                1 => Err(BackendError::unknown("the connection broke")),
+                _ => Ok(Released::Done),
+            }
+        }
+
+        fn cancel(&self, (): ()) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
+            None::<fn(&Claim) -> BackendFuture<'static, Released>>
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retried_release_names_no_successor() {
+        let (server, (_, manager)) = (FailsOnce::default(), MockBackend::default().manager());
+        server.0.start(&active_leases(&manager).background);
+        let claim = Claim {
+            keys: Key::from("k").into(),
+            value: OwnerToken::for_test(1, "owner"),
+            is_contended: true,
+        };
+        let mut request = Release::new(AfterRelease::Nothing);
+        request.successor = Some(Successor {
+            value: OwnerToken::for_test(2, "owner"),
+            waited: Duration::ZERO,
+            calls: 1,
+        });
+        release(&server, &claim, request, Duration::from_secs(1)).await.unwrap();
+        assert_eq!(*server.1.lock(), [true, false]);
     }
 }

@@ -215,7 +215,6 @@ pub(crate) enum AfterRelease {
     TakenFor(Duration),
 }
 
-#[derive(Clone)]
 pub(crate) struct Release {
     pub(crate) after: AfterRelease,
     pub(crate) successor: Option<Successor>,
@@ -236,7 +235,6 @@ impl Release {
 
 /// The next exclusive waiter in the releasing process. The release adds it to the server's wait
 /// queue, so that no newer call gets the lock before this waiter's own request arrives.
-#[derive(Clone)]
 pub(crate) struct Successor {
     pub(crate) value: OwnerToken,
     pub(crate) waited: Duration,

@@ -131,7 +131,7 @@ impl ReleaseRetries {
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
-        send: impl Fn(AfterRelease, Duration) -> F,
+        mut send: impl FnMut(AfterRelease, Duration) -> F,
     ) -> Result<Released, (BackendError, AfterRelease)> {
         let Some(runtime) = self.0.runtime.get() else {
             return Err((runtime_ended(), after));
