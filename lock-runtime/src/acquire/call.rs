@@ -61,7 +61,7 @@ pub(super) struct Call<'a> {
     /// When the call sends its next request, if it is the one that polls the server.
     next_request: BootInstant,
     polls: JitteredBackoff,
-    /// `Some` if the call was first in its local queue when it sent its last request.
+    /// `Some` if the call's last request asked for a position in the server's wait queue.
     position: Option<Box<Position>>,
     contended: ContendedKeys,
     /// This manager's releases of the same keys that were in flight when the call began.
@@ -404,8 +404,8 @@ impl<'a> Call<'a> {
         wait.holder.map_or(deadline, |_| deadline.min(self.deadline))
     }
 
-    /// Turns a grant into a lease. Returns `None` if half of the grant's ttl has already passed.
-    /// The call must then request the lock again.
+    /// Turns a grant into a lease. Returns `None` if the call was polled so late that the grant
+    /// has lost half of its remaining time. The call must then request the lock again.
     pub(super) fn start_lease(&mut self, Grant { mut lease, room }: Grant) -> Result<Option<LeaseHandle>, LockError> {
         let (now, id, granted_at) = (self.now(), self.id, lease.granted_at);
         if lease.deadline.since(now) <= lease.deadline.since(granted_at) / 2 {

@@ -86,8 +86,8 @@ impl Waiters for WaitQueues {
             }
             queues.wake(woken);
             let calls = queues.by_name.get(&exclusive).filter(is_waiting)?.calls.len() as u64;
-            // A request that is only spawned reaches the server after this release, and a newer
-            // call could get in between.
+            // Name the waiter even if it has spawned a request. That request follows this release,
+            // so a newer call could otherwise get in between.
             let is_unknown_to_server = |next: &Waiter| !next.is_stored && next.request != RequestState::Sent;
             let (_, next) = queues
                 .first(&exclusive)

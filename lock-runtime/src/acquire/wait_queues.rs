@@ -109,11 +109,11 @@ pub(super) struct Waiter {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestState {
-    /// The call has seen the reply to its last request, if it has sent one.
+    /// The call has handled the reply to its last request, if it has sent one.
     None,
     /// The request waits for the background thread.
     Spawned,
-    /// The backend has the request, or the call has not seen the reply yet.
+    /// The background thread has started the request, and the call has not handled the reply yet.
     Sent,
 }
 
@@ -156,7 +156,7 @@ impl Queues {
             (len, name)
         });
         // Only a plain exclusive call creates a queue at once. Other calls may succeed
-        // concurrently, so they queue only after a refusal.
+        // concurrently, so they join an existing queue, but create one only after a refusal.
         let creates_queue = claim.is_plain() && !options.accepts_result;
         let longest = lengths.max().filter(|(len, _)| *len > 0 || creates_queue);
         self.last_id += 1;

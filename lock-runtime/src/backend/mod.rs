@@ -64,6 +64,7 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// How long the server keeps a waiter's queue position after its last poll. The time is short,
 /// because the waiter may have died. It also limits the first ttl of a lock that a release grants.
+/// On PostgreSQL, this time runs only while the lock has room for another holder.
 pub(crate) const POSITION_TTL: Duration = Duration::from_millis(1_500);
 /// How long a call still waits for a reply after its deadline. The call must return within 1 s of
 /// the deadline.
@@ -201,7 +202,7 @@ pub(crate) struct QueueRequest {
 pub(crate) enum Renewed {
     Extended,
     /// Nobody holds the lock, for example because it has expired. A renewal does not acquire it
-    /// again.
+    /// again. Redis also reports this for a shared lock or semaphore that has only other holders.
     Missing,
     /// Another claim holds the lock.
     Taken,
@@ -247,7 +248,7 @@ pub(crate) enum Released {
     /// The claim no longer holds the lock. An earlier request whose reply was lost has probably
     /// released it, but the lock may also have been lost before that.
     Unconfirmed,
-    /// Nobody held the lock, for example because it had expired.
+    /// Nobody held the lock, for example because it had expired. See [`Renewed::Missing`].
     Missing,
     /// Another claim holds the lock, so it was not released.
     Taken,

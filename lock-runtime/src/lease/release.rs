@@ -64,8 +64,8 @@ impl PendingRelease {
         matches!(self.task, Task::Done(_))
     }
 
-    /// Waits for the release. The wait is limited to one second, or to one second plus one ttl if a
-    /// result is being cached. Cancel safe.
+    /// Waits for the release. The limit is one second, unless the server is known to be slower.
+    /// Caching a result can add one ttl. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         let written = async {
             for key in &self.written {
@@ -177,7 +177,8 @@ fn start_with_result(
     let held = lease.context.held_leases.token();
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
     Some(start_for(leases, keys, async move {
-        // Do not queue the next waiter on the server, because it probably only needs the result.
+        // A release with a result names no successor, because most waiters only need the result. A
+        // waiter without `once` gets its position from its own request.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
         let stored = match lost {
             None => store_result(&lease, &result, true, &owned.background).await,

@@ -409,7 +409,8 @@ pub(crate) struct NewLease {
     /// The lease is valid before this moment.
     pub(crate) deadline: BootInstant,
     pub(crate) next_renewal: BootInstant,
-    /// The time at which the reply with the grant arrived.
+    /// When the grant or hand-off arrived. `Call::start_lease` replaces it with the time at which
+    /// the call takes the lease.
     pub(crate) granted_at: BootInstant,
     /// `None` allows no hand-off: the lease is released to the backend.
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,

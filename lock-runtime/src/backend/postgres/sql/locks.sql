@@ -297,6 +297,7 @@ END $$;
 --   session that blocks VACUUM, if any)
 -- - for a refusal: an array that says, for each lock that refuses, who blocks it and for how long
 -- - for a cached result: `cached`, and `result` unless it is longer than `max_result_len`
+-- - if another application has locked a row that the request needs: `is_blocked`
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
