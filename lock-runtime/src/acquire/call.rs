@@ -122,6 +122,7 @@ impl<'a> Call<'a> {
             arrived: now,
             queue: None,
             is_stored: false,
+            as_successor: None,
             request: RequestState::None,
             is_woken: false,
             handed_off: None,
@@ -563,7 +564,10 @@ impl<'a> Call<'a> {
         let stored = self.with(|queues| {
             let waiter = queues.waiters.get_mut(&self.id)?;
             waiter.request = RequestState::None;
-            let old = new.map(|new| std::mem::replace(&mut waiter.claim, new));
+            let old = new.map(|new| {
+                waiter.as_successor = None;
+                std::mem::replace(&mut waiter.claim, new)
+            });
             Some(old.filter(|_| std::mem::take(&mut waiter.is_stored)))
         })?;
         if let Some(claim) = stored {

@@ -3,6 +3,7 @@
 //! If possible, the lease is *handed off* without a request: the next waiter inherits the claim and
 //! the deadline, and gets the next fencing token. Otherwise the release wakes the waiters.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::request::Grant;
@@ -97,6 +98,7 @@ impl Waiters for WaitQueues {
                 value: next.claim.value.clone(),
                 waited: now.since(next.arrived),
                 calls,
+                waiter: Arc::downgrade(next.as_successor.insert(Arc::new(()))),
             })
         })
     }

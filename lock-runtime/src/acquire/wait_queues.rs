@@ -95,6 +95,8 @@ pub(super) struct Waiter {
     /// The server may have a lock or a position for `claim`. Whoever removes this waiter must
     /// release the claim, or turn it into a lease.
     pub(super) is_stored: bool,
+    /// What `Successor::waiter` points to. Clear it before `claim` is released.
+    pub(super) as_successor: Option<Arc<()>>,
     pub(super) request: RequestState,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
@@ -168,7 +170,9 @@ impl Queues {
     /// Removes a call. Drop the returned value after the mutex is unlocked.
     pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Waiter>> {
         self.move_to(id, None);
-        self.waiters.remove(&id)
+        let mut waiter = self.waiters.remove(&id)?;
+        waiter.as_successor = None;
+        Some(waiter)
     }
 
     /// Removes and wakes the calls for which `which` returns true.

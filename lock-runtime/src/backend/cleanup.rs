@@ -183,6 +183,7 @@ mod tests {
             value: OwnerToken::for_test(2, "owner"),
             waited: Duration::ZERO,
             calls: 1,
+            waiter: std::sync::Weak::new(),
         });
         release(&server, &claim, request, Duration::from_secs(1)).await.unwrap();
         assert_eq!(*server.1.lock(), [true, false]);

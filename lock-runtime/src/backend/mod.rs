@@ -32,7 +32,7 @@ pub(crate) mod url;
 mod wake_subscribers;
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -240,6 +240,8 @@ pub(crate) struct Successor {
     pub(crate) value: OwnerToken,
     pub(crate) waited: Duration,
     pub(crate) calls: u64,
+    /// Alive while the call still waits with this claim.
+    pub(crate) waiter: Weak<()>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

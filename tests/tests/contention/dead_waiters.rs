@@ -1,6 +1,8 @@
 //! Waiters make progress when a process dies, or when the waiter that polls on their behalf is
 //! cancelled.
 
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -166,4 +168,32 @@ async fn dropping_unpolled_first_waiter_unblocks_others() {
             .unwrap();
     })
     .await;
+}
+
+/// Drops its value when it is woken, as another thread could at that moment.
+struct DropOnWake<T>(Mutex<Option<T>>);
+
+impl<T> Wake for DropOnWake<T> {
+    fn wake(self: Arc<Self>) {
+        let value = self.0.lock().unwrap().take();
+        drop(value);
+    }
+}
+
+#[tokio::test]
+async fn waiter_cancelled_during_in_memory_release_leaves_lock_free() {
+    let fixture = Fixture::memory().await;
+    let locks = manager(&fixture, false).await;
+    let first = hold(fixture.manager()).await;
+    let [mut holder, mut next] = [(); 2].map(|()| request(&locks).acquire().boxed());
+    assert!(holder.as_mut().now_or_never().is_none() && next.as_mut().now_or_never().is_none());
+    drop(first);
+    let holder = holder.await.unwrap();
+    let slot = Arc::new(DropOnWake(Mutex::new(None)));
+    let waker = Waker::from(Arc::clone(&slot));
+    assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    *slot.0.lock().unwrap() = Some(next);
+    drop(holder);
+    assert!(slot.0.lock().unwrap().is_none());
+    assert!(locks.lock("job").try_acquire().await.unwrap().is_some());
 }

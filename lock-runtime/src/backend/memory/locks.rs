@@ -186,7 +186,9 @@ impl LockTable {
                 return Released::Missing;
             };
             let released = lock.release(&claim.value, release.after, now);
-            if let Some(successor) = release.successor {
+            // Requests run on their callers' threads, so the successor may have left already.
+            // Nobody would remove its position then.
+            if let Some(successor) = release.successor.filter(|next| next.waiter.strong_count() > 0) {
                 lock.join(WaitEntry {
                     value: successor.value,
                     calls: successor.calls,
