@@ -35,6 +35,9 @@ const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Durati
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A waiter that times out reuses its queue's last refusal as its error, up to this age.
 const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
+/// A lease needs this much time left for its first renewal, or a tenth of the ttl if that is less.
+/// This is the longest round trip that the library is designed for.
+const MAX_RENEWAL_MARGIN: Duration = Duration::from_millis(250);
 /// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
 /// one fetch of a larger result.
 const SMALL_RESULT_LEN: usize = 4_096;
@@ -405,11 +408,15 @@ impl<'a> Call<'a> {
         wait.holder.map_or(deadline, |_| deadline.min(self.deadline))
     }
 
-    /// Turns a grant into a lease. Returns `None` if the call was polled so late that the grant
-    /// has lost half of its remaining time. The call must then request the lock again.
+    /// Turns a grant into a lease. Returns `None` if too little time is left to renew it, or if the
+    /// call was polled so late that the grant has lost half of its remaining time. The call must
+    /// then request the lock again.
     pub(super) fn start_lease(&mut self, Grant { mut lease, room }: Grant) -> Result<Option<LeaseHandle>, LockError> {
         let (now, id, granted_at) = (self.now(), self.id, lease.granted_at);
-        if lease.deadline.since(now) <= lease.deadline.since(granted_at) / 2 {
+        let options = &self.options.lease;
+        let for_renewal = options.renew_every.map(|_| MAX_RENEWAL_MARGIN.min(options.ttl / 10));
+        let too_little = (lease.deadline.since(granted_at) / 2).max(for_renewal.unwrap_or_default());
+        if lease.deadline.since(now) <= too_little {
             // Move to the back of the queue. Otherwise a caller that always misses its grant would
             // starve the other waiters.
             self.leave();

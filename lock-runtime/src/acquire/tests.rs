@@ -238,6 +238,19 @@ async fn already_expired_grant_is_released_and_retried() {
     assert_eq!(handle.inner().fence.get(), 7);
 }
 
+/// A request can wait for most of the ttl, for example for a connection at the end of an outage.
+/// Its body would be cancelled right after it has started.
+#[tokio::test(start_paused = true)]
+async fn grant_without_time_for_renewal_is_requested_again() {
+    // Minus the clock drift, these leases end after 988 ms and 3,958 ms.
+    for (ttl, reply_after, requests) in [(1_000, 887, 1), (1_000, 888, 2), (4_000, 3_707, 1), (4_000, 3_708, 2)] {
+        let backend = MockBackend::default().acquires([(ms(reply_after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
+        let (outcome, _, sent) = call(backend, &waiting(LONG).ttl(ms(ttl))).await;
+        outcome.unwrap();
+        assert_eq!(sent.len(), requests, "a reply after {reply_after} ms");
+    }
+}
+
 /// A paused process or a blocked executor can delay a call's poll until its grant has expired.
 #[tokio::test(start_paused = true)]
 async fn waiter_retries_if_grant_expires_before_it_is_polled() {
