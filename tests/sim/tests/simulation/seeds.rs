@@ -6,7 +6,7 @@ use lock_sim::run;
 use lock_sim::run::run_plan;
 
 /// Multiplies the number of seeds. It is 1 by default, because an unoptimized seed takes about a
-/// second. `cargo xtask ci --only simulation` raises it.
+/// second. `cargo xtask ci --only seeds` raises it.
 pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
     50
 } else {
