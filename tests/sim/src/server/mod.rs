@@ -54,6 +54,7 @@ pub struct Server {
     /// The commands and scripts that it executed since the observer last took them.
     pub executions: Vec<Execution>,
     store: Store,
+    token_ranks: sorted_sets::TokenRanks,
     /// The writes and defects of the current request.
     log: Log,
     /// The script cache, indexed by hash.
@@ -170,6 +171,7 @@ impl Server {
             now: self.clock.micros(at),
             full: self.full,
             store: &mut self.store,
+            token_ranks: &mut self.token_ranks,
             sessions: &self.sessions,
             log: &mut self.log,
         }

@@ -7,6 +7,18 @@ use super::store::{Value, View, WRONG_TYPE};
 /// The members, each with its score.
 pub(super) type SortedSet = BTreeMap<Vec<u8>, f64>;
 
+/// Numbers the owner tokens in the order in which they were first added to a sorted set.
+///
+/// Redis sorts members with equal scores by their bytes. Owner tokens are random, so that order
+/// would differ between two runs of a seed. The rank is just as arbitrary, but repeatable.
+pub(super) type TokenRanks = BTreeMap<Vec<u8>, usize>;
+
+/// Returns the UUID at the start of a member.
+fn token_of(member: &[u8]) -> Option<&[u8]> {
+    let is_uuid = |token: &&[u8]| [8, 13, 18, 23].iter().all(|dash| token[*dash] == b'-');
+    member.get(..36).filter(is_uuid)
+}
+
 impl View<'_> {
     fn sorted_set(&mut self, key: &[u8]) -> Result<Option<&mut SortedSet>, String> {
         match self.value(key) {
@@ -26,6 +38,10 @@ impl View<'_> {
                 true
             }
         };
+        if let Some(token) = token_of(member) {
+            let next = self.token_ranks.len();
+            self.token_ranks.entry(token.to_vec()).or_insert(next);
+        }
         self.log.stored(key, member);
         Ok(is_new)
     }
@@ -59,8 +75,13 @@ impl View<'_> {
     /// Returns all members with their scores, ordered by score.
     pub(super) fn zrange(&mut self, key: &[u8]) -> Result<Vec<(Vec<u8>, f64)>, String> {
         let mut members: Vec<_> = self.sorted_set(key)?.cloned().unwrap_or_default().into_iter().collect();
-        // The sort is stable, so members with equal scores stay in the order of their bytes.
-        members.sort_by(|(_, one), (_, other)| one.total_cmp(other));
+        let rank = |member: &[u8]| token_of(member).and_then(|token| self.token_ranks.get(token));
+        // The sort is stable, so members without a token stay in the order of their bytes.
+        members.sort_by(|one, other| {
+            one.1
+                .total_cmp(&other.1)
+                .then_with(|| rank(&one.0).cmp(&rank(&other.0)))
+        });
         Ok(members)
     }
 }

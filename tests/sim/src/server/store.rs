@@ -6,7 +6,7 @@ use super::commands::integer;
 use super::execution::Log;
 use super::resp::Reply;
 use super::sessions::{Session, SessionId};
-use super::sorted_sets::SortedSet;
+use super::sorted_sets::{SortedSet, TokenRanks};
 use super::streams::StreamId;
 use super::version::Version;
 
@@ -34,6 +34,7 @@ pub(super) struct Store(BTreeMap<Vec<u8>, Entry>);
 /// A view of the data for one command or script. Time stands still meanwhile, as in Redis.
 pub(super) struct View<'a> {
     pub(super) store: &'a mut Store,
+    pub(super) token_ranks: &'a mut TokenRanks,
     pub(super) version: Version,
 
     /// Microseconds of the server's clock.
