@@ -165,7 +165,8 @@ impl Plan {
         plan.ttls = vec![millis(1_000), millis(2_000)];
         plan.spared = usize::from(servers == 1)..plan.machines;
         let link_fault = |rng: &mut Rng, machine, server| {
-            pick(rng, &[Kind::Hold, Kind::Cut, Kind::CutTo, Kind::CutFrom])(machine, server)
+            let kinds = [Kind::Hold, Kind::Cut, Kind::CutTo, Kind::CutFrom];
+            pick(rng, &kinds)(machine, server)
         };
         plan.faults.clear();
         if servers == 1 {

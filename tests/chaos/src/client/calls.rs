@@ -153,14 +153,15 @@ async fn with_a_guard(context: &Context, call: &Call, wait: Duration) -> Result<
         () = hold(context, call, lease.clone()) => {}
     }
     let was_held = lease.is_held();
-    match guard.release().await {
-        // The body ended with a valid lease, but the release has found it lost.
-        Err(error) if was_held && let Some(cause) = error.lost_reason() => {
-            report(&Line::LostOutside {
-                cause: format!("{cause:?} at the release"),
-            });
-            Ok(())
-        }
+    let result = guard.release().await;
+    // The body ended with a valid lease, but the release has found it lost.
+    if was_held && let Some(cause) = result.as_ref().err().and_then(LockError::lost_reason) {
+        report(&Line::LostOutside {
+            cause: format!("{cause:?} at the release"),
+        });
+        return Ok(());
+    }
+    match result {
         Err(error) if error.is_unavailable() => {
             report(&Line::Unreleased);
             Ok(())
