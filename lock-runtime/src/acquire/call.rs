@@ -411,7 +411,8 @@ impl<'a> Call<'a> {
     /// Turns a grant into a lease. Returns `None` if too little time is left to renew it, or if the
     /// call was polled so late that the grant has lost half of its remaining time. The call must
     /// then request the lock again.
-    pub(super) fn start_lease(&mut self, Grant { mut lease, room }: Grant) -> Result<Option<LeaseHandle>, LockError> {
+    pub(super) fn start_lease(&mut self, grant: Grant) -> Result<Option<LeaseHandle>, LockError> {
+        let Grant { mut lease, room, sent } = grant;
         let (now, id, granted_at) = (self.now(), self.id, lease.granted_at);
         let options = &self.options.lease;
         let for_renewal = options.renew_every.map(|_| MAX_RENEWAL_MARGIN.min(options.ttl / 10));
@@ -423,7 +424,7 @@ impl<'a> Call<'a> {
             (self.cancelled, self.position, self.contended) = Default::default();
             self.arrive(now)?;
             let timing = Timing {
-                sent: granted_at,
+                sent,
                 replied: granted_at,
             };
             return self.back_off(self.late_grant(), timing, Duration::MAX).map(|()| None);

@@ -58,7 +58,11 @@ impl Waiters for WaitQueues {
                 })),
             };
             (next.claim, next.is_stored) = (lease.claim.clone(), true);
-            next.handed_off = Some(Box::new(Grant { lease, room: 0 }));
+            next.handed_off = Some(Box::new(Grant {
+                lease,
+                room: 0,
+                sent: now,
+            }));
             queues.notify(id);
             true
         })

@@ -42,6 +42,8 @@ pub(super) struct Grant {
     pub(super) lease: NewLease,
     /// How many more calls of the same mode can hold the lock.
     pub(super) room: usize,
+    /// When the request was sent, or the time of the hand-off.
+    pub(super) sent: BootInstant,
 }
 
 impl Grant {
@@ -66,7 +68,11 @@ impl Grant {
             granted_at: timing.replied,
             hand_offs: (budget.left > 0).then(|| Box::new(budget)),
         };
-        Self { lease, room: 0 }
+        Self {
+            lease,
+            room: 0,
+            sent: timing.sent,
+        }
     }
 }
 

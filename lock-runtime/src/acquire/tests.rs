@@ -251,6 +251,15 @@ async fn grant_without_time_for_renewal_is_requested_again() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn late_grant_counts_towards_time_limit_of_call() {
+    let hangs_after_grant = MockBackend::default().acquires([(ms(3_750), Ok(granted()))]);
+    let (outcome, took, sent) = call(hangs_after_grant, &CallOptions::fail().ttl(ms(4_000))).await;
+    assert!(outcome.unwrap_err().is_unavailable());
+    assert_eq!(sent.len(), 2);
+    assert!(took < ms(5_000), "{took:?}");
+}
+
 /// A paused process or a blocked executor can delay a call's poll until its grant has expired.
 #[tokio::test(start_paused = true)]
 async fn waiter_retries_if_grant_expires_before_it_is_polled() {
