@@ -119,13 +119,17 @@ pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl L
 
 pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
-    let (token, _) = first.acquire(key, LONG_TTL).await?;
-    let sent = Instant::now();
-    let reply = first.renew(key, &token, SHORT_TTL).await?;
-    // On a busy machine, the new ttl may end before the store has confirmed the renewal.
-    if reply != Ownership::Missing || sent.elapsed() < SHORT_TTL {
-        expect(reply, Ownership::Held, "`renew` by the holder")?;
+    let mut reply = Ownership::Missing;
+    // Retry, because on a busy machine the new ttl may end before the store confirms the renewal.
+    for _ in 0..4 {
+        let (token, _) = first.acquire(key, LONG_TTL).await?;
+        let sent = Instant::now();
+        reply = first.renew(key, &token, SHORT_TTL).await?;
+        if reply != Ownership::Missing || sent.elapsed() < SHORT_TTL {
+            break;
+        }
     }
+    expect(reply, Ownership::Held, "`renew` by the holder")?;
     let taken = subject.take_over(key, SHORT_TTL).await;
     let (token, _) =
         taken.map_err(|reason| format!("after `renew` with a shorter ttl, which `hold_at_least` needs, {reason}"))?;
