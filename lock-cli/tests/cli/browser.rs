@@ -8,6 +8,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use lock_tests::process::{Owned, Piped, command, find_program};
 use lock_tests::server::unused_port;
 use lock_tests::{TIMEOUT, eventually_blocking};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Map, json};
 use tempfile::TempDir;
 
@@ -15,7 +16,7 @@ pub(crate) struct Browser {
     pub(crate) client: Client,
     _driver: Piped,
     /// The test starts Chromium itself. If chromedriver started it, it would outlive the driver.
-    _chromium: Owned,
+    chromium: Owned,
     _profile: TempDir,
 }
 
@@ -46,7 +47,9 @@ impl Browser {
             ))
             .arg(format!("--window-size={width},{height}"))
             .arg(format!("--user-data-dir={}", profile.path().display()));
-        if rustix::process::geteuid().is_root() {
+        // A killed Chromium leaves its temporary files behind.
+        chromium.env("TMPDIR", profile.path());
+        if geteuid().is_root() {
             // Chromium refuses to run as root with its sandbox enabled.
             chromium.arg("--no-sandbox");
         }
@@ -82,8 +85,16 @@ impl Browser {
         Browser {
             client: client.unwrap(),
             _driver: driver,
-            _chromium: chromium,
+            chromium,
             _profile: profile,
         }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // Chromium's helper processes would outlive it, and write to the profile while it is removed.
+        // An error means that it has no process group of its own.
+        let _ = kill_process_group(Pid::from_child(self.chromium.child()), Signal::KILL);
     }
 }
