@@ -27,7 +27,8 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         // `key` was interpreted as a namespace plus a key, such as `shop:` and `1` for `shop:1`.
         // The operator must confirm that guess, so `--yes` is not allowed.
         return Err(CliError::Usage(format!(
-            "{key:?} seems to start with a namespace, but with `--yes` you cannot confirm that guess; use `--namespace {:?} release {own_key:?}`",
+            "{key:?} seems to start with a namespace, but `--yes` requires the namespace to be given \
+             separately; use `--namespace {:?} release {own_key:?}`",
             held.namespace
         )));
     }

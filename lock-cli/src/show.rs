@@ -270,9 +270,14 @@ fn print_result(result: &CachedResult, with_value: bool) -> io::Result<()> {
     print_line(match (&result.value, with_value) {
         (Ok(value), true) => format!("  value: {}", printable(value)),
         (Ok(_), false) => "  pass `--value` to see the value".to_owned(),
-        (Err(error), true) => format!("  the value could not be stored: {}", printable(error)),
+        (Err(error), true) => format!(
+            "  the call succeeded, but its value could not be stored: {}",
+            printable(error)
+        ),
         // The error message may quote the cached value, so it is also hidden without `--value`.
-        (Err(_), false) => "  the value could not be stored; pass `--value` to see why".to_owned(),
+        (Err(_), false) => {
+            "  the call succeeded, but its value could not be stored; pass `--value` to see why".to_owned()
+        }
     })
 }
 

@@ -102,8 +102,9 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     }
     let malformed = |why: &str| {
         format!(
-            "`<{text}>` {why}: a placeholder must be a parameter or `self`, optionally followed by fields or method calls \
-             without arguments, as in `<order.id>` or `<self.name()>`; for anything else, write the key as an expression, such as `key = format!(..)`"
+            "`<{text}>` {why}: a placeholder must start with a parameter or `self`. Fields and method calls \
+             without arguments may follow, as in `<order.id>` or `<self.name()>`. For anything else, write \
+             the key as an expression, such as `key = format!(..)`"
         )
     };
     let mut steps = text.split('.');

@@ -193,7 +193,8 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
         for attr in &queue_attrs.serde {
             errors.over(
                 attr,
-                "a `#[state]` parameter is not stored, so `#[serde]` has no effect on it: remove one of them",
+                "a `#[state]` parameter is not stored, so `#[serde]` has no effect on it: \
+                 remove `#[serde]` or `#[state]`",
             );
         }
     }

@@ -624,14 +624,16 @@ impl<'a> Call<'a> {
     }
 
     fn interrupted(&self) -> LockError {
-        let reason = "the request was interrupted, because the lock manager's background task panicked or its runtime shut down; look for an earlier panic message";
+        let reason = "the lock manager's background task in this process has stopped; look for an earlier panic, \
+                      or check whether its Tokio runtime was shut down";
         LockError::backend(Some(self.keys.first().clone()), reason, None)
     }
 
     fn late_grant(&self) -> BackendError {
         let ttl = whole_millis(self.options.lease.ttl);
         BackendError::unknown(format!(
-            "the lease of {ttl:?} had already expired, or nearly, when the call got it; use a longer ttl, or check for a slow connection or a blocked thread"
+            "the call got the lock so late that its lease of {ttl:?} had expired or was about to; use a longer ttl, \
+             or check for a slow connection or a blocked thread"
         ))
     }
 }

@@ -238,8 +238,8 @@ async fn collect_round(
         release::give_up(&acquirer.active_leases, step.clone(), ttl);
     }
     replies.extend(round.collect::<Vec<_>>().await);
-    let reason =
-        "the server of one key replied so late that the call gave up its other keys; check the load of the servers";
+    let reason = "the server for one of the keys replied so late that the call released the locks it \
+                  already had; check the load on the servers";
     replies.extend(
         given_up
             .into_iter()

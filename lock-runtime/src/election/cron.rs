@@ -30,7 +30,7 @@ impl LockRequest {
     /// ```
     ///
     /// The expression has five fields (minute, hour, day of the month, month, day of the week), or
-    /// six with the second first. [croner](https://docs.rs/croner) describes the syntax. Times are
+    /// six with seconds first. [croner](https://docs.rs/croner) describes the syntax. Times are
     /// in UTC, unless the text begins with `CRON_TZ=` and an IANA time zone. The time zone and the
     /// clock of the replica do not matter. The rules of the zone come from the system's time zone
     /// database, or from a bundled one if there is none; keep it the same on all replicas.
@@ -83,7 +83,10 @@ impl Calendar {
             .year(Year::Disallowed)
             .fixed_time_rule(FixedTimeRule::All);
         let cron = parser.build().parse(fields).map_err(|error| {
-            format!("{text:?} is not a cron expression ({error}); write five fields, as in `0 6 * * MON-FRI`, or six with the second first")
+            format!(
+                "{text:?} is not a cron expression ({error}); write five fields, as in `0 6 * * MON-FRI`, or six \
+                 with seconds first"
+            )
         })?;
         let calendar = Self { cron, time_zone };
         let never = || format!("{text:?} never occurs; check its day and month");

@@ -250,7 +250,8 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     }
     let (one, other) = (one.path, other.path);
     format!(
-        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`, because both functions use that path, as their own or in `formerly`; remove it from `formerly` so that only one function uses it"
+        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`, because each function has that path or \
+         lists it in `formerly`; remove it from `formerly` so that only one function uses it"
     )
 }
 

@@ -84,7 +84,8 @@ impl JobStoreClient {
         ended.map_err(|error| BackendError {
             kind: BackendErrorKind::Permanent,
             applied: Applied::Unknown,
-            reason: "the job queue request was interrupted, because its background task panicked or its runtime shut down; look for an earlier panic message"
+            reason: "the job queue's background task in this process has stopped; look for an earlier panic, or \
+                     check whether its Tokio runtime was shut down"
                 .to_owned(),
             source: Some(error.into()),
         })?

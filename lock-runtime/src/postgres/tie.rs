@@ -116,7 +116,8 @@ impl Tie {
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
             invalid(format!(
-                "the function returns `Result<T, _>`, but this value cannot be read as its type `T` ({error}); pass the value that the function returns in `Ok`"
+                "this value cannot be read as the `T` of the function's `Result<T, _>` ({error}); pass the value that \
+                 the function returns in `Ok`"
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));

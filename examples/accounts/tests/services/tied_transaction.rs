@@ -321,7 +321,7 @@ async fn failed_rolled_back_or_dropped_transaction_writes_nothing() {
     let body = async {
         assert_says(
             source(&booked().await.commit_with("text").await),
-            "cannot be read as its type",
+            "cannot be read as the `T` of",
         );
         let mut aborted = booked().await;
         aborted.execute("SELECT 1 / 0").await.unwrap_err();

@@ -312,7 +312,7 @@ impl Backend for RedisBackend {
             for renewed in self.renew_batch(&claims, &deadline).await {
                 if renewed? != Renewed::Extended {
                     return Err(BackendError::transient(
-                        "the server lost one of the call's locks while the others were acquired; retry the acquire",
+                        "the server lost one of this call's locks before the call had acquired all of them; try again",
                     ));
                 }
             }

@@ -70,7 +70,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let after = AfterRun::settled(JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
-            error: "a worker has stopped while it had this job, and each worker runs only one such job at a time"
+            error: "the job was postponed: it may have crashed a worker earlier (its job lease expired), and this \
+                    worker is already running another job that may have crashed one"
                 .to_owned(),
         });
         return finish(&context, &lease, &job, None, after).await;

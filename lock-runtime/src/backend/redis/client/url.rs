@@ -33,7 +33,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         return Err(invalid("fragment", reason));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
-        let reason = "the URL also has a user or a password; remove them from the URL";
+        let reason = "the URL also has a user or a password; remove the user and password from the URL";
         return Err(LockError::invalid_option(None, "credentials", reason));
     }
     let tls = if url.scheme() == "rediss" {

@@ -220,12 +220,14 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown("a Redlock server did not vote in time; it hangs, is overloaded, or the network is down")
+    BackendError::unknown(
+        "a Redlock server did not reply to the lock request in time; it hangs, is overloaded, or the network is down",
+    )
 }
 
 fn lock_lost() -> BackendError {
     BackendError::unknown(
-        "a Redlock server did not grant the lock to this caller, or has lost it since; retry the acquire",
+        "a Redlock server did not grant the lock to this caller, or granted it and then lost it; retry the acquire",
     )
 }
 
