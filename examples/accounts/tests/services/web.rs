@@ -1,6 +1,7 @@
 //! Runs `payments` on each framework, with clients that disconnect. Each run of the body uses the
 //! next receipt number, so receipt 1 proves that the body ran only once.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use accounts::with_tonic::PayRequest;
@@ -135,15 +136,15 @@ async fn lost_lease_is_not_reported_as_retryable() {
     for framework in FRAMEWORKS {
         let bank = Bank::open().await;
         let (replica, _blocker) = (Replica::start(&bank, framework), bank.block_inserts().await);
-        let lose = async {
-            bank.until_blocked().await;
-            bank.locks.force_release("payment:1:a").await.unwrap();
-            // Force the manager to reconnect, which makes it detect the lost lease immediately.
-            let sessions = "pg_stat_activity WHERE application_name = 'distributed-lock'";
-            bank.server
-                .sql(&format!("SELECT pg_terminate_backend(pid) FROM {sessions}"));
-        };
-        let (paid, ()) = within(SOON, "the response", async { tokio::join!(replica.pay("a"), lose) }).await;
-        assert_eq!(paid, Err(500));
+        let mut paid = pin!(replica.pay("a"));
+        poll_until(&mut paid, bank.until_blocked()).await;
+        bank.locks.force_release("payment:1:a").await.unwrap();
+        // The first regular renewal would race with the request timeout: both take 10 s. A manager
+        // also renews after it reconnects, so end its sessions, and send it another request.
+        let sessions = "pg_stat_activity WHERE application_name = 'distributed-lock'";
+        bank.server
+            .sql(&format!("SELECT pg_terminate_backend(pid, 60000) FROM {sessions}"));
+        let fails = async { assert_eq!(within(SOON, "the response", paid).await, Err(500)) };
+        poll_until(replica.pay("b"), fails).await;
     }
 }
