@@ -138,10 +138,10 @@ pub(crate) fn owner_and_others(holder: &Holder) -> String {
 /// Explains that `tie` keeps a lock held, and how an operator can end it.
 pub(crate) fn explain_tie(tie: &OpenTie) -> String {
     let remedy = tie.pid.map_or_else(String::new, |pid| {
-        format!("; `SELECT pg_terminate_backend({pid})` rolls it back")
+        format!("; to force a rollback, run `SELECT pg_terminate_backend({pid})`")
     });
     format!(
-        "an open tied transaction ({}) keeps the lock held until it commits or rolls back{remedy}",
+        "an open tied transaction ({}) holds the lock until it commits or rolls back{remedy}",
         tie.process()
     )
 }
@@ -197,7 +197,7 @@ pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<
     for namespace in server.namespaces().await? {
         if server.in_namespace(&namespace)?.forget(key).await? {
             outcome = Exit::Success;
-            let line = format!("the cached result of {key:?} was deleted; the next call runs the body again");
+            let line = format!("deleted the stored result of {key:?}; the function or periodic job can run again");
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
@@ -208,5 +208,5 @@ pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<
 }
 
 pub(crate) fn say_free(server: &Server, key: &str) {
-    eprintln!("{key:?} is free {server}; `distributed-lock list` shows the keys that are held");
+    eprintln!("{key:?} is not held {server}; run `distributed-lock list` to see the held locks");
 }

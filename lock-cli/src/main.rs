@@ -29,7 +29,7 @@ use crate::server::ServerArgs;
 const AFTER_HELP: &str = "\
 Exit codes:
   0  done
-  1  there is no such lock, job or cached result, you declined, or a tied transaction keeps the lock held
+  1  nothing was found, you declined, the job is running, or a tied transaction keeps the lock held
   2  invalid arguments
   3  the server is unreachable or rejected the request
 

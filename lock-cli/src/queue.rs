@@ -138,7 +138,7 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
             QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
                 Cancellation::Cancelled => 1,
                 Cancellation::Running => {
-                    eprintln!("the job is running, so it was not cancelled; try again when this attempt has ended");
+                    eprintln!("cannot cancel a running job; try again when its current attempt has ended");
                     return Ok(Exit::NothingDone);
                 }
                 _ => 0,
@@ -176,13 +176,13 @@ async fn confirm_purge(
         }
     }
     let which = if older_than.is_zero() {
-        "all of them".to_owned()
+        "all these dead letters".to_owned()
     } else {
         let limit = humantime::format_duration(older_than);
-        format!("those that died more than {limit} ago")
+        format!("the jobs that died more than {limit} ago")
     };
     let question = format!(
-        "Dead letters on {}: {}. A deleted one cannot be retried. Delete {which}?",
+        "{} has dead letters ({}). Permanently delete {which}?",
         server.url,
         dead.join(", ")
     );

@@ -27,8 +27,8 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         // `key` was interpreted as a namespace plus a key, such as `shop:` and `1` for `shop:1`.
         // The operator must confirm that guess, so `--yes` is not allowed.
         return Err(CliError::Usage(format!(
-            "{key:?} seems to start with a namespace, but `--yes` requires the namespace to be given \
-             separately; use `--namespace {:?} release {own_key:?}`",
+            "{key:?} appears to include a namespace; with `--yes`, pass the namespace separately, as in \
+             `--namespace {:?} release {own_key:?}`",
             held.namespace
         )));
     }
@@ -39,7 +39,7 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
     let locks = server.in_namespace(&held.namespace)?;
     // Release only the holder that was shown: the lock may have changed hands during the prompt.
     if !admin::force_release(&locks, &held.holder).await? {
-        eprintln!("the holder has already released {own_key:?}; nothing was done");
+        eprintln!("nothing was released, because {own_key:?} has become free or changed holders in the meantime");
         return Ok(Exit::NothingDone);
     }
     // An open tied transaction may still keep the lock held. `inspect` reports such a transaction
@@ -47,15 +47,12 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
     if let Some(holder) = locks.inspect(key).await?
         && let Some(tie) = admin::open_tie(&holder)
     {
-        let line = format!(
-            "{own_key:?} is still held: its lease has ended, but {}",
-            explain_tie(tie)
-        );
+        let line = format!("revoked the lease on {own_key:?}, but {}", explain_tie(tie));
         report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
         return Ok(Exit::NothingDone);
     }
     let owner = owner_and_others(&held.holder);
-    let line = format!("{own_key:?} is released; {owner} may keep writing until its next renewal detects the loss");
+    let line = format!("released {own_key:?}; {owner} may keep writing until it next tries to renew its lease");
     report(as_json, &held.json(), &line)?;
     Ok(Exit::Success)
 }
@@ -68,8 +65,10 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
     }
     let owner = owner_and_others(holder);
     let key = holder.key().as_str();
-    let since = held.duration().map(|time| format!(" for {}", duration(time)));
+    let since = held
+        .duration()
+        .map(|time| format!(" (acquired {} ago)", duration(time)));
     let since = since.unwrap_or_default();
-    let question = format!("{owner} holds {key:?}{since}, and may be writing now. Force-release the lock?");
+    let question = format!("{owner} holds {key:?}{since} and may be writing now. Force-release the lock?");
     Ok(confirm::ask(&question)?)
 }

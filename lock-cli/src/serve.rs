@@ -78,7 +78,7 @@ pub(crate) async fn run(server: Server, port: u16, allow_changes: bool) -> Resul
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
         CliError::Usage(format!(
-            "the port {port} cannot be used ({error}); choose another port, or pass `--port 0`"
+            "cannot listen on port {port} ({error}); choose another with `--port`, or pass `--port 0` for any free port"
         ))
     })?;
     print_line(format!("http://{}", listener.local_addr()?))?;
@@ -108,7 +108,8 @@ async fn protect(request: Request, next: Next) -> Response {
     // Accept any port, because ssh and kubectl may forward from a different one.
     let name = host.map(|host| host.rsplit_once(':').map_or(host, |(name, _)| name));
     if !matches!(name, Some("127.0.0.1" | "localhost")) {
-        let refused = "this host name is not allowed; open this page as http://localhost or http://127.0.0.1, for example through `ssh -L`\n";
+        let refused = "this page is served only at http://localhost or http://127.0.0.1; from another machine, \
+            forward the port with `ssh -L`\n";
         return (StatusCode::FORBIDDEN, refused).into_response();
     }
     let asked_by = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
@@ -215,7 +216,7 @@ impl Site {
         if is_changed {
             StatusCode::NO_CONTENT.into_response()
         } else {
-            (StatusCode::NOT_FOUND, "the lock or dead letter no longer exists\n").into_response()
+            (StatusCode::NOT_FOUND, "this entry no longer exists; refresh the page\n").into_response()
         }
     }
 }

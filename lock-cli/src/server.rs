@@ -95,7 +95,8 @@ impl Server {
     }
 
     fn all(&self) -> Result<Namespaces, CliError> {
-        Namespaces::of(&self.first)?.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process; pass the URL of a Redis or PostgreSQL server".to_owned()))
+        let unsupported = "the CLI cannot inspect the locks at this URL; pass the URL of a Redis or PostgreSQL server";
+        Namespaces::of(&self.first)?.ok_or_else(|| CliError::Usage(unsupported.to_owned()))
     }
 
     pub(crate) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {

@@ -78,7 +78,8 @@ pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: b
         }
         if report.dead_letters.is_incomplete {
             eprintln!(
-                "distributed-lock: the key may have older dead letters; only the latest {SEARCHED_DEAD_LETTERS} in the namespace {:?} were searched",
+                "distributed-lock: searched only the latest {SEARCHED_DEAD_LETTERS} dead letters in the namespace \
+                 {:?}; this key may have older dead letters",
                 report.candidate.namespace
             );
         }
@@ -202,12 +203,12 @@ fn print_holder(held: &Held) -> io::Result<()> {
     }
     match Status::of(holder) {
         Status::Held | Status::OpenTie => {}
-        Status::Leader => print_line("  the holder is a leader, which keeps the lock for as long as it lives")?,
+        Status::Leader => print_line("  the holder is an elected leader and keeps the lock while it is running")?,
         Status::LeaderNotRenewing => {
-            print_line("  the leader has stopped renewing its lease; a standby can take over when it expires")?;
+            print_line("  the leader has stopped renewing; a standby can take over when the lease expires")?;
         }
         Status::HoldAtLeast => print_line(format!(
-            "  `hold_at_least` keeps the lock for {} after the acquire, even if the call has finished",
+            "  `hold_at_least` keeps the lock for {} after it was acquired, even if the call has finished",
             humantime::format_duration(holder.hold_at_least().unwrap_or_default())
         ))?,
     }
@@ -222,7 +223,7 @@ fn print_holder(held: &Held) -> io::Result<()> {
     }
     if holder.shared_by() > 1 {
         print_line(format!(
-            "  {} calls hold it at the same time; the holder shown above is the oldest",
+            "  {} calls hold the lock at the same time; the holder shown above is the oldest",
             holder.shared_by()
         ))?;
     }
@@ -239,10 +240,10 @@ fn print_holder(held: &Held) -> io::Result<()> {
         // waiters.
         let waits = match (is_standby(holder, process), process.calls()) {
             (true, 0 | 1) => "is a standby".to_owned(),
-            (true, 2) => "is a standby, and waits with 1 more call".to_owned(),
-            (true, calls) => format!("is a standby, and waits with {} more calls", calls - 1),
-            (false, 1) => "waits with 1 call".to_owned(),
-            (false, calls) => format!("waits with {calls} calls"),
+            (true, 2) => "is a standby, and has 1 more call waiting".to_owned(),
+            (true, calls) => format!("is a standby, and has {} more calls waiting", calls - 1),
+            (false, 1) => "has 1 call waiting".to_owned(),
+            (false, calls) => format!("has {calls} calls waiting"),
         };
         print_line(format!("  {owner}{function} {waits}"))?;
     }

@@ -14,7 +14,7 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 pub(crate) async fn run(server: &Server, prefix: &str, as_json: bool) -> Result<Exit, CliError> {
     if as_json || terminal_lines().is_none() {
         let instead =
-            "`watch` needs a terminal and does not support `--json`; use `list` to write to a file or a script";
+            "`watch` needs a terminal and does not support `--json`; in scripts and pipes, use `list` instead";
         return Err(CliError::Usage(instead.to_owned()));
     }
     let mut interval = tokio::time::interval(INTERVAL);

@@ -35,7 +35,7 @@ pub(crate) async fn check_members(members: impl IntoIterator<Item = Members>) ->
         return Err(failures.pop().map_or_else(empty, |(_, error)| error));
     }
     for (endpoint, error) in failures {
-        tracing::warn!(endpoint, %error, "an etcd member cannot be used; `endpoint` is its place in the list, from 1");
+        tracing::warn!(endpoint, %error, "etcd endpoint #{endpoint} in the list is unavailable; using the others");
     }
     let statuses = statuses.iter().flatten();
     let term = statuses.clone().map(StatusResponse::raft_term).max();
@@ -44,7 +44,8 @@ pub(crate) async fn check_members(members: impl IntoIterator<Item = Members>) ->
         .filter_map(|status| Some(status.header()?.cluster_id()));
     if clusters.collect::<BTreeSet<_>>().len() > 1 {
         return Err(StoreError::permanent(
-            "the endpoints belong to different etcd clusters, so two callers could hold a lock; list the members of one",
+            "the endpoints belong to different etcd clusters, so locks would not be exclusive; list the endpoints of \
+             a single cluster",
         ));
     }
     if let Some(version) = statuses
@@ -53,7 +54,8 @@ pub(crate) async fn check_members(members: impl IntoIterator<Item = Members>) ->
     {
         tracing::warn!(
             version,
-            "this etcd can revoke live leases after its leader has stalled, so two callers can hold a lock; upgrade to 3.5.13 or newer, or in the 3.4 series to 3.4.31"
+            "this etcd version can revoke live leases after a leader stall, letting two callers hold the same lock; \
+             upgrade to 3.5.13+ or 3.4.31+"
         );
     }
     Ok(term.unwrap_or(0))

@@ -11,11 +11,14 @@ const LOG_IN: &str = "pass the right user and password with `ConnectOptions::wit
 const CURES: [(&str, &str); 4] = [
     (
         "database space exceeded",
-        "run `etcdctl compact` with the revision from `etcdctl endpoint status -w json`, then `etcdctl defrag` on one member at a time, and `etcdctl alarm disarm`; to prevent this, start etcd with `--auto-compaction-retention`",
+        "get the revision from `etcdctl endpoint status -w json`, then run `etcdctl compact REVISION`, \
+         `etcdctl defrag` (one member at a time) and `etcdctl alarm disarm`. To prevent a recurrence, start etcd with \
+         `--auto-compaction-retention=1h`",
     ),
     (
         "permission denied",
-        "run `etcdctl role grant-permission ROLE --prefix=true readwrite NAMESPACE`, with the manager's namespace (by default `lock:`)",
+        "run `etcdctl role grant-permission ROLE --prefix=true readwrite NAMESPACE`, where NAMESPACE is the lock \
+         namespace (default `lock:`)",
     ),
     ("authentication failed", LOG_IN),
     ("user name is empty", LOG_IN),
@@ -44,7 +47,8 @@ pub(crate) fn classify(error: Error) -> StoreError {
             }
         },
         Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::TransportError(_) => StoreError::permanent(format!(
-            "an etcd endpoint or its TLS settings cannot be used ({error}); write `http://host:2379`, or `https://host:2379` with the feature `tls-ring`"
+            "invalid etcd endpoint or TLS settings ({error}); write `http://host:2379`, or enable the feature \
+             `tls-ring` and write `https://host:2379`"
         )),
         _ => StoreError::new(error),
     }

@@ -84,7 +84,7 @@ impl Members {
         let (first, count) = (self.preferred.load(Ordering::Relaxed), self.clients.len());
         let mut untried = (first..first + count.max(MAX_ATTEMPTS)).map(|index| index % count);
         let mut attempts = FuturesUnordered::new();
-        let mut last_error = StoreError::new("no etcd member was asked");
+        let mut last_error = StoreError::new("the request was not sent to any etcd member");
         loop {
             attempts.extend(untried.next().map(attempt));
             match timeout(HEDGE_DELAY, attempts.next()).await {

@@ -273,7 +273,7 @@ impl LockStore for EtcdStore {
                     Ok(Ownership::Held)
                 }
                 _ if unanswered.load(Ordering::Relaxed) > 0 => Err(Error::Internal(
-                    "a reply was lost, so it is unknown whether this caller held the lock until now".to_owned(),
+                    "a reply from etcd was lost; cannot tell whether the lock was still held at release".to_owned(),
                 )),
                 Some(_) => Ok(Ownership::Taken),
                 None => Ok(Ownership::Missing),
@@ -311,7 +311,7 @@ impl LockStore for EtcdStore {
         while let Some(reply) = events.message().await.map_err(classify)? {
             if reply.canceled() {
                 return Err(StoreError::new(format!(
-                    "etcd has ended the watch: {}",
+                    "etcd cancelled the watch on the lock's key: {}",
                     reply.cancel_reason()
                 )));
             }
@@ -319,7 +319,7 @@ impl LockStore for EtcdStore {
                 return Ok(());
             }
         }
-        Err(StoreError::new("etcd has ended the watch"))
+        Err(StoreError::new("etcd closed the watch on the lock's key"))
     }
 
     fn orders_fences_across_keys(&self) -> bool {

@@ -155,7 +155,8 @@ impl Api {
         let namespace = &self.namespace;
         if !is_label(namespace) || namespace.len() > MAX_NAMESPACE_LENGTH {
             return Err(StoreError::permanent(format!(
-                "{namespace:?} is not the name of a Kubernetes namespace; pass `LeaseStore::new` a name of up to 63 lower-case letters, digits and inner hyphens"
+                "{namespace:?} is not a valid Kubernetes namespace name; in `LeaseStore::new`, use 1 to 63 lower-case \
+                 letters, digits or hyphens, with no hyphen at either end"
             )));
         }
         Ok(format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"))
@@ -197,7 +198,8 @@ impl Api {
             .last()
             .unwrap_or(error);
         StoreError::new(format!(
-            "a request to the Kubernetes API server failed: {cause}; if this persists, check the client's configuration and the network policies"
+            "a request to the Kubernetes API server failed ({cause}); if this persists, check the client \
+             configuration and network policies"
         ))
     }
 
@@ -215,17 +217,17 @@ impl Api {
             (403, _) if is_terminating => "use a namespace that is not being deleted".to_owned(),
             (403, Some((user, _))) => self.how_to_grant(verb, user),
             (404, _) if status["details"]["kind"] == "namespaces" => {
-                format!("create it: `kubectl create namespace {namespace}`")
+                format!("run `kubectl create namespace {namespace}`")
             }
             (400 | 403 | 422, _) => "check the namespace's quotas and admission policies".to_owned(),
             _ => {
                 if code >= 500 {
                     self.access().record_outage();
                 }
-                return StoreError::new(format!("the Kubernetes API server answered {code}: {message}"));
+                return StoreError::new(format!("the Kubernetes API server returned HTTP {code}: {message}"));
             }
         };
-        let reason = format!("the Kubernetes API server refused the request: {message}; {advice}");
+        let reason = format!("the Kubernetes API server refused the request ({message}); {advice}");
         if (code == 401 || denied_user.is_some()) && self.access().record_denied(verb) {
             StoreError::new(reason)
         } else {
@@ -244,7 +246,9 @@ impl Api {
         let name = format!("{}-{purpose}", lease_name(account.unwrap_or(user)));
         let kubectl = format!("kubectl -n {}", self.namespace);
         format!(
-            "check the namespace's name, and allow the denied verb on this Lease in your Role, or run `{kubectl} create role {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} --user={user}`"
+            "if the namespace is correct, add the missing permission to your Role, or run `{kubectl} create role \
+             {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} \
+             --user={user}`"
         )
     }
 }
@@ -263,7 +267,8 @@ impl Response {
     fn dated<T>(self, read: impl FnOnce(Value) -> Result<T, StoreError>) -> Result<Dated<T>, StoreError> {
         let now = self.date.ok_or_else(|| {
             StoreError::new(
-                "the response of the Kubernetes API server has no `Date` header, which is needed to tell when a Lease expires; configure any proxy in between to forward that header",
+                "the Kubernetes API response has no `Date` header, so Lease expiry cannot be checked; configure your \
+                 proxy to forward the header",
             )
         })?;
         Ok(Dated {

@@ -59,7 +59,7 @@ pub(crate) async fn run(api: Api, activity: Arc<Activity>) {
                 interval
             }
             Err(error) if activity.has_created_many() => {
-                tracing::warn!(%error, "unused Leases cannot be deleted, so they pile up");
+                tracing::warn!(%error, "failed to delete unused Kubernetes Leases; they will accumulate");
                 sleep(MAX_INTERVAL).await;
                 continue;
             }

@@ -174,7 +174,8 @@ impl LockStore for LeaseStore {
             }
             let fence = written.fence().ok_or_else(|| {
                 StoreError::new(
-                    "the Lease gives no fencing token, because its `resourceVersion` or its annotation `distributed-lock/epoch` is not a usable number",
+                    "cannot derive a fencing token, because the Lease's `resourceVersion` or `distributed-lock/epoch` \
+                     annotation is not a valid number",
                 )
             })?;
             self.remember(name, written, ttl);
@@ -240,7 +241,9 @@ impl LockStore for LeaseStore {
                 return Ok(());
             }
         }
-        Err(StoreError::new("the Kubernetes API server has ended the watch"))
+        Err(StoreError::new(
+            "the Kubernetes API server closed the watch on the Lease",
+        ))
     }
 }
 
@@ -262,6 +265,7 @@ impl Drop for State {
 
 fn contended() -> StoreError {
     StoreError::new(format!(
-        "the Lease was changed by someone else during each of {MAX_ATTEMPTS} attempts to update it; too many processes use this lock"
+        "all {MAX_ATTEMPTS} attempts to update the Lease conflicted with other writers; too many processes are \
+         competing for this lock"
     ))
 }

@@ -135,7 +135,7 @@ fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::
 fn unknown_option(name: &str) -> String {
     match name {
         "every" | "interval" | "period" | "schedule" | "cron" => format!(
-            "unknown option `{name}`: the attribute locks a function, but does not call it; for a periodic job, write \
+            "unknown option `{name}`: `#[distributed_lock]` does not schedule calls; for a periodic job, write \
              `manager.lock(\"sweep\").every(period, |tick| async {{ … }}).await`"
         ),
         _ => format!("unknown option `{name}`{}", suggest(name, "options are", OPTIONS)),
@@ -159,7 +159,7 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     }
     if !input.peek(Token![=]) {
         let message = if input.peek(token::Paren) {
-            format!("options are written with `=`: `{name} = ...`")
+            format!("expected `=` after `{name}`: write `{name} = ...`")
         } else {
             format!("expected `=` or `,` after `{name}`")
         };
@@ -175,7 +175,7 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     }
     let hint = |example: &str| {
         if name == "key" {
-            format!("; a template needs quotes, `key = {example}`")
+            format!("; a key template needs quotes, as in `key = {example}`")
         } else {
             String::new()
         }
@@ -405,7 +405,7 @@ mod tests {
         says(quote!(key = []), "the list of keys is empty");
         says(
             quote!(key = [order:<id>], ttl = "1s"),
-            "a template needs quotes, `key = [\"order:<id>\"]`",
+            "a key template needs quotes, as in `key = [\"order:<id>\"]`",
         );
     }
 
@@ -479,16 +479,17 @@ mod tests {
 
     #[test]
     fn hint_to_quote_template_appears_only_for_key() {
-        says(quote!(key = order:<id>), "a template needs quotes");
-        assert!(!message(quote!(ttl = "1s" "2s")).contains("a template needs quotes"));
+        says(quote!(key = order:<id>), "a key template needs quotes");
+        assert!(!message(quote!(ttl = "1s" "2s")).contains("a key template needs quotes"));
     }
 
     #[test]
     fn unquoted_duration_error_shows_quoted_form() {
         says(quote!(ttl = 5s), "a duration, written as a string: `ttl = \"5s\"`");
         says(quote!(ttl = 7), "`ttl = \"10s\"`");
+        says(quote!(ttl = 7u64), "`ttl = \"10s\"`");
         says(
-            quote!(backoff = 7),
+            quote!(backoff = 5s),
             "two durations, written as a string: `backoff = \"20ms..500ms\"`",
         );
         says(quote!(renew = 7), "`renew = \"3s\"`, or `renew = false`");
@@ -513,7 +514,7 @@ mod tests {
         says(quote!(permits = -1), "needs a number of at least 1");
         says(quote!(permits = 0), "write at least `permits = 1`");
         says(quote!(permits = "4"), "without quotes: write `permits = 4`");
-        says(quote!(permits = 4s), "without a unit: write `permits = 4`");
+        says(quote!(permits = 4s), "without a suffix: write `permits = 4`");
         for tokens in [quote!(MAX), quote!(*limit), quote!(self.limit + 1)] {
             assert!(matches!(
                 value(good(quote!(permits = #tokens)).permits),

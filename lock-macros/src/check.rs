@@ -89,7 +89,8 @@ fn check_key_is_given(args: &Args, errors: &mut Errors) {
     if args.has("key") && args.has("keys") {
         errors.at(
             later(args, ["key", "keys"]),
-            "the options `key` and `keys` cannot be combined: put all lock keys into one of them, and remove the other",
+            "`key` and `keys` cannot be combined: list all keys as templates in `key`, or pass them all as a \
+             collection in `keys`",
         );
     }
 }
@@ -119,7 +120,10 @@ fn check_renew(args: &Args, errors: &mut Errors) {
         let half = display(ttl / 2);
         errors.over(
             at,
-            format!("`renew` is so long that one failed renewal would lose the lease: write at most half of the ttl, `renew = \"{half}\"`, or leave `renew` out"),
+            format!(
+                "the `renew` interval is more than half of `ttl`, so one failed renewal would lose the lease: \
+                write `renew = \"{half}\"` or less, or leave `renew` out"
+            ),
         );
     }
 }
@@ -138,10 +142,10 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
 /// Reports options that have no effect with the chosen `on_conflict` policy.
 fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     let written = match &args.on_conflict {
-        Some(given) => given.at.to_string(),
+        Some(given) => format!("`on_conflict = {}`", given.at),
         // `on_conflict` has an invalid value, which the parser has already reported.
         None if args.has("on_conflict") => return,
-        None => "\"fail\"".to_owned(),
+        None => "the default `on_conflict = \"fail\"`".to_owned(),
     };
     for name in &args.written {
         let (of, never, needed) = match name.to_string().as_str() {
@@ -154,7 +158,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
             errors.at(
                 name.span(),
                 format!(
-                    "`{name}` has no effect with `on_conflict = {written}`, which {never}: write `on_conflict = \"{needed}\"`, or \
+                    "`{name}` has no effect with {written}, which {never}: write `on_conflict = \"{needed}\"`, or \
                      leave `{name}` out"
                 ),
             );
@@ -168,7 +172,7 @@ fn check_fingerprint_needs_once(args: &Args, errors: &mut Errors) {
     {
         errors.at(
             name.span(),
-            "`fingerprint` needs `once`, because it is compared with the fingerprint of a cached result: write `once = \"24h\"`, or leave `fingerprint` out",
+            "`fingerprint` has no effect without `once`: add `once = \"24h\"`, or leave `fingerprint` out",
         );
     }
 }
@@ -179,7 +183,8 @@ fn check_compensate_needs_abort(args: &Args, errors: &mut Errors) {
     {
         errors.at(
             later(args, ["on_lost", "compensate"]),
-            "`compensate` would never run: it cleans up after the body is aborted, and `on_lost = \"continue\"` never aborts the body; remove one of the two options",
+            "`compensate` runs only after the body is aborted, but `on_lost = \"continue\"` never aborts the body: \
+             remove one of the two options",
         );
     }
 }
@@ -197,7 +202,8 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["once", "keys"],
-        "`once` cannot be combined with `keys`, because it caches one result for one key: move `once` to a wrapper function that has a single key, such as `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
+        "`once` caches one result for one key, so it cannot be combined with `keys`: move `once` to a wrapper function \
+         with a single key, such as `key = \"transfer:<request_id>\"`",
     ),
     (
         ["on_conflict", "keys"],
@@ -209,7 +215,8 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "key"],
-        "`once` cannot be combined with a list of keys, because it caches one result for one key: move `once` to a wrapper function that has a single key, such as `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
+        "`once` caches one result for one key, so it cannot be combined with a list of keys: move `once` to a wrapper \
+         function with a single key, such as `key = \"transfer:<request_id>\"`",
     ),
     (
         ["once", "on_conflict"],
@@ -218,11 +225,13 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "shared"],
-        "`once` cannot be combined with `shared`: with `once`, only one call runs and the others get its result; remove one of the two options",
+        "`shared` lets several calls run, but with `once` only one call runs and the others get its result: remove one \
+         of the two options",
     ),
     (
         ["once", "permits"],
-        "`once` cannot be combined with `permits`: with `once`, only one call runs and the others get its result; remove one of the two options",
+        "`permits` lets several calls run, but with `once` only one call runs and the others get its result: remove \
+         one of the two options",
     ),
     (
         ["once", "reentrant"],
@@ -270,15 +279,21 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
 /// `Result`, which a macro cannot see, so it is left to the compiler.
 fn check_output(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
-    let example = "write `-> Result<T, E>` with an `E: From<LockError>`";
+    let example = "write `-> Result<T, E>`, where `E: From<LockError>`";
     match &item.body.output {
         None => errors.at(
             name.span(),
-            format!("`{name}` returns nothing, so it cannot return a lock error: write `-> Result<(), E>` with an `E: From<LockError>`"),
+            format!(
+                "`{name}` returns nothing, so it cannot return a lock error: write `-> Result<(), E>`, where `E: \
+                From<LockError>`"
+            ),
         ),
         Some(Type::Tuple(unit)) if unit.elems.is_empty() => errors.over(
             unit,
-            format!("`{name}` returns `()`, so it cannot return a lock error: write `-> Result<(), E>` with an `E: From<LockError>`"),
+            format!(
+                "`{name}` returns `()`, so it cannot return a lock error: write `-> Result<(), E>`, where `E: \
+                From<LockError>`"
+            ),
         ),
         Some(Type::Never(never)) => errors.over(
             never,
@@ -297,7 +312,7 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
             KeyOption::Expression(expr) => Some(Key::Expression(expr)),
             KeyOption::Template(literal) if !templates.insert(literal.value()) => {
                 let template = literal.value();
-                let message = format!("`{template}` names the same lock twice: write it once");
+                let message = format!("the key `{template}` is listed twice: remove the duplicate");
                 errors.over(literal, message);
                 None
             }
@@ -425,7 +440,7 @@ mod tests {
         );
         one(
             &options(quote!(key = "k", wait = "1s")),
-            "`wait` has no effect with `on_conflict = \"fail\"`",
+            "`wait` has no effect with the default `on_conflict = \"fail\"`",
         );
         one(
             &options(quote!(key = "k", backoff = "1ms..2ms", on_conflict = "skip")),
@@ -471,8 +486,8 @@ mod tests {
             "did you mean `id`",
             "write `<id>`",
             "is empty",
-            "between them",
-            "`c` names the same lock twice: write it once",
+            "separate the placeholders",
+            "the key `c` is listed twice: remove the duplicate",
         ];
         assert_eq!(messages.len(), expected.len(), "{messages:?}");
         for (message, expected) in messages.iter().zip(expected) {
@@ -497,9 +512,9 @@ mod tests {
     fn placeholders_must_name_parameters() {
         one(
             &options(quote!(key = "k:<idd>")),
-            "did you mean `id`? The function has `id` and `type`",
+            "did you mean `id`? The available parameters are `id` and `type`",
         );
-        one(&options(quote!(key = "k:<self.id>")), "names `self`");
+        one(&options(quote!(key = "k:<self.id>")), "uses `self`");
         one(
             &on(
                 quote!(key = "k:<id>"),
@@ -533,7 +548,7 @@ mod tests {
                     body
                 }
             )),
-            "runs at compile time",
+            "a `const fn` cannot acquire a lock",
         );
         one(
             &function(quote!(
@@ -600,7 +615,7 @@ mod tests {
                     quote!(key = "k", compensate = self.undo()),
                     quote!(async fn ship(#receiver) -> R {}),
                 ),
-                "`self` by `&mut`",
+                "`self` mutably",
             );
         }
     }
@@ -612,7 +627,7 @@ mod tests {
             &function(quote!(
                 const async fn ship() {}
             )),
-            "runs at compile time",
+            "a `const fn` cannot acquire a lock",
         );
         one(
             &function(quote!(

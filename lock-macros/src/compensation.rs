@@ -37,7 +37,8 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 Passing::Exclusive => errors.at(
                     name.span(),
                     format!(
-                        "`compensate` cannot use `{name}`, because the body borrows `{name}` by `&mut`: pass the values that `compensate` needs as separate parameters"
+                        "`compensate` cannot use `{name}`, because the body borrows `{name}` mutably: pass the values \
+                         that `compensate` needs as separate parameters"
                     ),
                 ),
                 Passing::Shared | Passing::Owned if param.is_receiver() => {

@@ -8,7 +8,7 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 /// The shortest `ttl`. A shorter lease could expire before a renewal over a network is complete.
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
 
-const EXAMPLES: &str = "write for example \"250ms\", \"10s\" or \"1m 30s\"";
+const EXAMPLES: &str = "write a duration such as \"250ms\", \"10s\" or \"1m 30s\"";
 
 /// Parses a duration, which must be above zero and at most 100 years. The error is the text of the
 /// compile error.
@@ -33,7 +33,7 @@ pub(crate) fn parse_range(text: &str) -> Result<(Duration, Duration), String> {
     let (min, max) = (parse(min.trim())?, parse(max.trim())?);
     if min > max {
         return Err(format!(
-            "`{text}` has its bounds in the wrong order: write the smaller bound first, \"{}..{}\"",
+            "the bounds of `{text}` are in the wrong order: write \"{}..{}\"",
             display(max),
             display(min),
         ));

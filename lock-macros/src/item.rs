@@ -90,16 +90,13 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
 
 fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: &mut Errors) {
     if let Some(constness) = &sig.constness {
-        errors.at(
-            constness.span,
-            "a `const fn` runs at compile time, where no lock can be held: leave `const` out",
-        );
+        errors.at(constness.span, "a `const fn` cannot acquire a lock: remove `const`");
     } else if !asynchronous {
         errors.at(
             sig.fn_token.span,
             format!(
-                "`{}` is not async, but acquiring a lock needs `.await`: write `async fn`. If it already is async, another attribute \
-                 has rewritten it (for example an async test attribute or `#[async_recursion]`): put `#[distributed_lock]` above that attribute",
+                "`{}` is not async: write `async fn`. If you already did, move `#[distributed_lock]` above any \
+                 attribute that rewrites the function, such as `#[async_recursion]` or an async test attribute",
                 sig.ident,
             ),
         );
@@ -114,7 +111,7 @@ fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: 
         errors.at(
             sig.ident.span(),
             format!(
-                "`{}` has no body to put under a lock: move the attribute to the implementations of this method",
+                "`{}` has no body: move `#[distributed_lock]` to each implementation of this method",
                 sig.ident,
             ),
         );
@@ -165,10 +162,10 @@ fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
     };
     let (kind, span) = keyword.parse2(tokens).ok()??;
     let hint = match kind {
-        "an impl block" | "a trait" => ": write the attribute on each `async fn` in it that needs the lock",
-        _ => ": write it on the `async fn` that needs the lock",
+        "an impl block" | "a trait" => ": put the attribute on each method that needs the lock",
+        _ => ": put the attribute on the `async fn` that needs the lock",
     };
-    let message = format!("`#[distributed_lock]` works on functions, and this is {kind}{hint}");
+    let message = format!("`#[distributed_lock]` only works on functions, but this is {kind}{hint}");
     Some(syn::Error::new(span, message))
 }
 
@@ -302,18 +299,18 @@ mod tests {
 
     #[test]
     fn hint_depends_on_item_kind() {
-        one(&function(quote!(impl A {})), "on each `async fn` in it");
+        one(&function(quote!(impl A {})), "on each method that needs the lock");
         one(
             &function(quote!(
                 trait A {}
             )),
-            "on each `async fn` in it",
+            "on each method that needs the lock",
         );
         one(
             &function(quote!(
                 struct A;
             )),
-            "write it on the `async fn`",
+            "put the attribute on the `async fn`",
         );
     }
 

@@ -112,7 +112,7 @@ pub(crate) fn key(_: &Ident, value: &Value) -> Result<Key, String> {
             )),
         },
         Value::Expr(Expr::Array(list)) if list.elems.is_empty() => Err(
-            "the list of keys is empty: write a key, `key = \"order:<id>\"`, or several, `key = [\"account:<from>\", \"account:<to>\"]`"
+            "the list of keys is empty: add at least one key, as in `key = [\"account:<from>\", \"account:<to>\"]`"
                 .to_owned(),
         ),
         Value::Expr(Expr::Array(_)) => {
@@ -125,8 +125,8 @@ pub(crate) fn key(_: &Ident, value: &Value) -> Result<Key, String> {
 pub(crate) fn key_list(_: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
         Value::Flag(_) | Value::Expr(Expr::Lit(_)) => Err(
-            "`keys` needs an expression that is a `Vec`, slice, array, set, `Option` or iterator of keys, such as \
-             `keys = order.lock_keys()`; for a template, write `key = \"order:<id>\"`"
+            "`keys` needs a `Vec`, slice, array, set, `Option` or iterator of keys, as in `keys = \
+             order.lock_keys()`; for a template, write `key = \"order:<id>\"`"
                 .to_owned(),
         ),
         Value::Expr(Expr::Array(list)) if list.elems.is_empty() => {
@@ -137,7 +137,7 @@ pub(crate) fn key_list(_: &Ident, value: &Value) -> Result<Expr, String> {
 }
 
 pub(crate) fn duration(name: &Ident, value: &Value) -> Result<Time, String> {
-    time(value).unwrap_or_else(|| Err(as_string(name, value, "10s", "a duration")))
+    time(value).unwrap_or_else(|| Err(as_string(name, value, "10s")))
 }
 
 /// Parses a duration option. Returns `None` if the value is missing or is a non-string literal,
@@ -160,12 +160,14 @@ pub(crate) fn wait(name: &Ident, value: &Value) -> Result<Wait, String> {
 pub(crate) fn backoff(name: &Ident, value: &Value) -> Result<(Duration, Duration), String> {
     match value.string() {
         Some(text) => duration::parse_range(&text),
-        None => Err(as_string(name, value, "20ms..500ms", "two durations")),
+        None => Err(format!(
+            "`{name}` needs two durations, written as a string: `{name} = \"20ms..500ms\"`"
+        )),
     }
 }
 
 pub(crate) fn once(name: &Ident, value: &Value) -> Result<Time, String> {
-    let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h", "a duration")))?;
+    let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h")))?;
     // This crate's unit tests may use the `once` option even if the Cargo feature is off.
     needs_feature("once", "once", cfg!(any(feature = "once", test)))?;
     Ok(time)
@@ -175,12 +177,13 @@ pub(crate) fn renew(name: &Ident, value: &Value) -> Result<Renew, String> {
     match value.literal() {
         Some(Lit::Bool(literal)) if !literal.value => Ok(Renew::Never),
         Some(Lit::Bool(_)) => Err(
-            "`renew = true` has no effect: by default, the lease is already renewed every third of the ttl; leave `renew` out, or write an interval such as `renew = \"3s\"`"
+            "`renew = true` has no effect, because the lease is renewed by default: remove `renew`, or set an \
+             interval such as `renew = \"3s\"`"
                 .to_owned(),
         ),
         _ => match time(value) {
             Some(time) => time.map(Renew::Every),
-            None => Err(as_string(name, value, "3s", "a duration") + ", or `renew = false`"),
+            None => Err(as_string(name, value, "3s") + ", or `renew = false`"),
         },
     }
 }
@@ -194,8 +197,8 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     ];
     if let Some(text @ ("wait" | "block")) = value.string().as_deref() {
         return Err(format!(
-            "unknown policy `{text}`: to wait for the lock, write `on_conflict = \"retry\"`; the option \
-             `wait = \"10s\"` limits how long the call waits"
+            "unknown policy `{text}`: to wait for the lock, write `on_conflict = \"retry\"`, and optionally a \
+             timeout such as `wait = \"10s\"`"
         ));
     }
     let policy = one_of(name, value, "policy", "policies", &policies)?;
@@ -216,16 +219,16 @@ fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
 }
 
 pub(crate) fn attempts(name: &Ident, value: &Value) -> Result<u32, String> {
-    let example = "write the maximum number of attempts per job, `attempts = 20`";
-    number(name, value, example, "a job with no attempts would never run")
+    let example = "write the maximum number of attempts per job as a literal, such as `attempts = 20`";
+    number(name, value, example, "a job with 0 attempts would never run")
 }
 
 pub(crate) fn permits(name: &Ident, value: &Value) -> Result<Permits, String> {
     match value {
         // syn parses `-1` as a unary expression, not as a literal.
         Value::Flag(_) | Value::Expr(Expr::Lit(_) | Expr::Unary(ExprUnary { op: UnOp::Neg(_), .. })) => {
-            let example = "write how many callers may hold the lock at the same time, `permits = 4`";
-            number(name, value, example, "without permits nobody could hold the lock").map(Permits::Number)
+            let example = "write how many callers may hold the lock at the same time, as in `permits = 4`";
+            number(name, value, example, "a lock with 0 permits could never be acquired").map(Permits::Number)
         }
         Value::Expr(expr) => Ok(Permits::Expression(expr.clone())),
     }
@@ -236,14 +239,14 @@ fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32,
     let Some(Lit::Int(number)) = value.literal() else {
         return Err(match value.string() {
             Some(text) if text.parse::<u32>().is_ok() => {
-                format!("`{name}` is a number, without quotes: write `{name} = {text}`")
+                format!("`{name}` needs a number without quotes: write `{name} = {text}`")
             }
             _ => format!("`{name}` needs a number of at least 1: {example}"),
         });
     };
     if !number.suffix().is_empty() && number.suffix() != "u32" {
         return Err(format!(
-            "`{name}` is a plain number, without a unit: write `{name} = {}`",
+            "`{name}` needs a number without a suffix: write `{name} = {}`",
             number.base10_digits()
         ));
     }
@@ -268,14 +271,15 @@ pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> 
     };
     texts.filter(|texts| !texts.is_empty()).ok_or_else(|| {
         format!(
-            "`{name}` needs an earlier path of the function, from before it was renamed or moved: write `{name} = \"shop::old_name\"`, or a list of them"
+            "`{name}` needs the function's old path as a string, or a list of such strings: write `{name} = \
+             \"shop::old_name\"`"
         )
     })
 }
 
 pub(crate) fn on_lost(name: &Ident, value: &Value) -> Result<OnLost, String> {
     let reactions = [("abort", OnLost::Abort), ("continue", OnLost::Continue)];
-    one_of(name, value, "reaction", "reactions", &reactions)
+    one_of(name, value, "`on_lost` value", "valid values", &reactions)
 }
 
 pub(crate) fn flag(name: &Ident, value: &Value) -> Result<bool, String> {
@@ -291,7 +295,8 @@ pub(crate) fn flag(name: &Ident, value: &Value) -> Result<bool, String> {
 pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
-            "`{name}` needs an expression that is a `&LockManager` or `AsRef<LockManager>`, for example `{name} = self.locks`"
+            "`{name}` needs a `&LockManager` or a value that implements `AsRef<LockManager>`, as in `{name} = \
+             self.locks`"
         )),
         Value::Expr(expr) => Ok(expr.clone()),
     }
@@ -302,17 +307,18 @@ pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
         // Reject a literal, because all calls would get the same fingerprint: placeholders such as
         // `<id>` are expanded only in `key`.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
-            "`{name}` needs an expression that uses the parameters and implements `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
+            "`{name}` needs bytes (`AsRef<[u8]>`) computed from the function's parameters, as in `{name} = \
+             amount.to_be_bytes()`"
         )),
         Value::Expr(expr) => Ok(expr.clone()),
     }
 }
 
 pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
-    let example = format!("write a function or a closure, `{name} = |error| ShopError::Locked(error.to_string())`");
+    let example = format!("as in `{name} = |error| ShopError::Locked(error.to_string())`");
     match value {
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
-            "`{name}` needs a function that converts a `LockError` to the function's error: {example}"
+            "`{name}` needs a function or closure that converts a `LockError` to your error type, {example}"
         )),
         Value::Expr(Expr::Call(call)) => {
             let function = call.func.to_token_stream().to_string().replace(' ', "");
@@ -325,7 +331,7 @@ pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
 }
 
 pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
-    let example = format!("write a call, `{name} = refund(id, &reason)`");
+    let example = format!("as in `{name} = refund(id, &reason)`");
     match value {
         Value::Expr(expr @ (Expr::Call(_) | Expr::MethodCall(_))) => Ok(expr.clone()),
         Value::Expr(Expr::Await(_)) => {
@@ -338,7 +344,7 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
             ))
         }
         _ => Err(format!(
-            "`{name}` needs a call to an async function with the same return type as this function: {example}"
+            "`{name}` needs a call to an async function with the same return type as the locked function, {example}"
         )),
     }
 }
@@ -377,14 +383,14 @@ fn one_of<T: Copy>(name: &Ident, value: &Value, one: &str, several: &str, allowe
     }
 }
 
-/// Returns the error message for a value that should be a string. If the user only forgot the
+/// Returns the error message for a duration that is not a string. If the user only forgot the
 /// quotes, as in `ttl = 5s`, the message suggests `"5s"`; otherwise it suggests `example`.
-fn as_string(name: &Ident, value: &Value, example: &str, what: &str) -> String {
+fn as_string(name: &Ident, value: &Value, example: &str) -> String {
     let quoted = match value.literal() {
-        Some(Lit::Int(number)) if !number.suffix().is_empty() => number.to_string(),
+        Some(Lit::Int(number)) if duration::parse(&number.to_string()).is_ok() => number.to_string(),
         _ => example.to_owned(),
     };
-    format!("`{name}` needs {what}, written as a string: `{name} = \"{quoted}\"`")
+    format!("`{name}` needs a duration, written as a string: `{name} = \"{quoted}\"`")
 }
 
 #[cfg(test)]

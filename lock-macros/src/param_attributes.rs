@@ -53,7 +53,8 @@ pub(crate) fn without(item: TokenStream) -> TokenStream {
     quote!(#(#attrs)* #vis #sig #rest)
 }
 
-const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; other serde attributes belong on the definition of the parameter's type";
+const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former \
+    name\")]`; put other serde attributes on the type's definition";
 
 /// Reads `#[serde(default)]`, `#[serde(default = "path")]` and `#[serde(alias = "name")]`.
 pub(crate) fn serde(attrs: &[Attribute], errors: &mut Errors) -> Serde {
@@ -74,22 +75,28 @@ fn parse_serde_option(meta: &ParseNestedMeta<'_>, serde: &mut Serde) -> syn::Res
         let default = if meta.input.peek(syn::Token![=]) {
             let text: LitStr = meta.value()?.parse()?;
             let path = text.value();
-            let message = format!("`{path}` is not the path of a function: write `#[serde(default = \"path\")]`");
+            let message = format!(
+                "`{path}` is not the path of a function: name a function that returns the default value, as in \
+                 `#[serde(default = \"default_limit\")]`"
+            );
             Missing::Path(text.parse().map_err(|_| syn::Error::new(text.span(), message))?)
         } else {
             Missing::Default(meta.path.span())
         };
         if serde.default.replace(default).is_some() {
-            return Err(meta.error("this parameter has a second default: keep only one `#[serde(default)]`"));
+            return Err(meta.error("this parameter has more than one default: keep only one `#[serde(default)]`"));
         }
         return Ok(());
     }
-    if meta.path.is_ident("alias") && meta.input.peek(syn::Token![=]) {
+    if meta.path.is_ident("alias") {
+        if !meta.input.peek(syn::Token![=]) {
+            return Err(meta.error("`alias` needs a value: write `#[serde(alias = \"former name\")]`"));
+        }
         serde.aliases.push(meta.value()?.parse()?);
         return Ok(());
     }
     let name = meta.path.to_token_stream().to_string().replace(' ', "");
     Err(meta.error(format!(
-        "`{name}` is not supported on a parameter in this form: {SUPPORTED}"
+        "`#[serde({name})]` is not supported on a parameter: {SUPPORTED}"
     )))
 }

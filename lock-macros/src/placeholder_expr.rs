@@ -78,7 +78,9 @@ pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Er
             errors.over(
                 literal,
                 format!(
-                    "`keys` does not expand templates, so `<{text}>` is literal text and all calls would share one lock: move the templates to `key`, as in `key = [\"account:<from>\", \"account:<to>\"]`, or build each key with `Key::from_segments`"
+                    "`keys` does not expand `<{text}>`, so all calls would share one lock: use `key` for templates, \
+                     as in `key = [\"account:<from>\", \"account:<to>\"]`, or build each key with \
+                     `Key::from_segments`"
                 ),
             );
         }
@@ -122,8 +124,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         .filter(|(_, placeholder)| is_mistake(placeholder))
         .map(|(written, Placeholder { text, .. })| {
             format!(
-                "`{written}` is literal text, so all values of `{text}` would share one lock: write `<{text}>`; if \
-                 you mean the literal text, write the key as an expression"
+                "`{written}` is not a placeholder, so all values of `{text}` would share one lock: write \
+                 `<{text}>`. If you want literal braces, build the key with `format!`"
             )
         })
         .collect()
@@ -165,15 +167,13 @@ fn unknown(placeholder: &Placeholder, item: &Item) -> String {
     let names = item.bindings().map(plain);
     let names: Vec<String> = names.filter(|name| !name.starts_with("__")).collect();
     if root == "self" {
-        return format!(
-            "`<{text}>` names `self`, but the function is not a method: use one of its parameters in the placeholder"
-        );
+        return format!("`<{text}>` uses `self`, but the function is not a method: use a parameter in the placeholder");
     }
     if names.is_empty() {
         return format!(
             "`<{text}>` must name a parameter, but the function has none: add the parameter, or write `<<` and `>>` for literal angle brackets"
         );
     }
-    let suggestion = suggest(root, "function has", names.iter().map(String::as_str));
-    format!("`<{text}>` names no parameter{suggestion}")
+    let suggestion = suggest(root, "available parameters are", names.iter().map(String::as_str));
+    format!("`<{text}>` does not match any parameter{suggestion}")
 }

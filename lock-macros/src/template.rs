@@ -72,7 +72,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Part>, Vec<String>> {
             }
             match placeholder(&rest[1..end]) {
                 Ok(placeholder) => parts.push(Part::Placeholder(placeholder)),
-                Err(problem) => problems.push(format!("{problem} (at {})", describe_position(text, position))),
+                Err(problem) => problems.push(format!("at {}, {problem}", describe_position(text, position))),
             }
             rest = &rest[end + 1..];
         } else {
@@ -102,15 +102,14 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     }
     let malformed = |why: &str| {
         format!(
-            "`<{text}>` {why}: a placeholder must start with a parameter or `self`. Fields and method calls \
-             without arguments may follow, as in `<order.id>` or `<self.name()>`. For anything else, write \
-             the key as an expression, such as `key = format!(..)`"
+            "`<{text}>` {why}: use a placeholder such as `<id>`, `<order.id>` or `<self.name()>` (no arguments), \
+             or build the key with `format!`"
         )
     };
     let mut steps = text.split('.');
     let root = steps.next().unwrap_or_default();
     let root = match root.strip_suffix("()") {
-        Some(_) => return Err(malformed("calls a function")),
+        Some(_) => return Err(malformed("calls a free function, which a placeholder cannot do")),
         None => name(root).ok_or_else(|| malformed(&not_a_name(root)))?,
     };
     let mut accesses = Vec::new();
@@ -139,7 +138,7 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
 
 fn not_a_name(piece: &str) -> String {
     if piece.is_empty() {
-        "has a part without a name".to_owned()
+        "is missing a name next to a `.`".to_owned()
     } else {
         format!("has `{piece}` where a name is expected")
     }
@@ -172,8 +171,8 @@ fn check_separators(parts: &[Part]) -> Vec<String> {
                 {
                     let (a, b) = (&previous.text, &placeholder.text);
                     problems.push(format!(
-                        "`<{a}>` and `<{b}>` need a separator (`:`, `/`, `|` or `#`) between them, so that different values \
-                         never make the same key: write `<{a}>:<{b}>`"
+                        "different values of `<{a}>` and `<{b}>` could produce the same key: separate the \
+                         placeholders with `:`, `/`, `|` or `#`, as in `<{a}>:<{b}>`"
                     ));
                 }
                 previous = Some(placeholder);
@@ -194,7 +193,10 @@ fn check_length(parts: &[Part]) -> Option<String> {
         })
         .sum();
     (literal > MAX_KEY_BYTES).then(|| {
-        format!("the key is too long: it has {literal} bytes even without its placeholders, and the limit is {MAX_KEY_BYTES}; shorten it")
+        format!(
+            "the key is too long: its literal text alone is {literal} bytes, and the limit is {MAX_KEY_BYTES}; \
+            shorten the template"
+        )
     })
 }
 
@@ -319,7 +321,7 @@ mod tests {
         }
         for other in ["", "-", "x", "<<", ">>", ".", " ", "%", "{}"] {
             assert!(
-                problems(&format!("<a>{other}<b>"))[0].contains("between them"),
+                problems(&format!("<a>{other}<b>"))[0].contains("separate the placeholders"),
                 "{other}"
             );
         }
@@ -381,8 +383,8 @@ mod tests {
     #[test]
     fn error_shows_invalid_name() {
         for (text, expected) in [
-            ("<a..b>", "has a part without a name"),
-            ("<a.>", "has a part without a name"),
+            ("<a..b>", "is missing a name next to a `.`"),
+            ("<a.>", "is missing a name next to a `.`"),
             ("<a.1x>", "has `1x` where a name is expected"),
             ("<a+b>", "has `a+b` where a name is expected"),
         ] {

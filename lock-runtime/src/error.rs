@@ -71,7 +71,7 @@ pub enum LockError {
     /// Unless its transaction was tied to the lease, the body may have written data without holding
     /// the lock. Check its last writes, and use the [fencing token](crate::Fence) to reject late
     /// ones.
-    #[error("the lease on lock `{key}` was lost ({reason}); check the holder's last writes")]
+    #[error("the lease on lock `{key}` was lost ({reason}); check for incomplete or unprotected writes")]
     #[non_exhaustive]
     Lost {
         /// The lock that was lost.
@@ -87,7 +87,7 @@ pub enum LockError {
     ///
     /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
     /// function and its lock. Put `#[distributed_lock]` above that macro.
-    #[error("lock `{key}` is already held by the surrounding body; {}", after_reentry(*.wants_more))]
+    #[error("lock `{key}` is already held by an outer call; {}", after_reentry(*.wants_more))]
     #[non_exhaustive]
     Reentered {
         /// The requested lock.
@@ -100,7 +100,10 @@ pub enum LockError {
     /// [`install`](crate::LockManager::install) at application startup, or write `manager = …` in
     /// the attribute. In a test, use [`set_default`](crate::LockManager::set_default), which
     /// applies only to the test's own thread.
-    #[error("no lock manager{}; call `install` at startup, or `set_default` in a test", for_key(.key.as_ref()))]
+    #[error(
+        "no lock manager is installed{}; call `LockManager::install` at startup, or `set_default` in a test",
+        for_key(.key.as_ref())
+    )]
     #[non_exhaustive]
     NoManager {
         /// The requested lock.
@@ -141,7 +144,7 @@ pub enum LockError {
     },
     /// The backend already stores something other than a lock under this key. That value was not
     /// changed. Another program probably uses the key.
-    #[error("the key of lock `{key}` holds a value of another type; use another key or namespace")]
+    #[error("the backend key for lock `{key}` already holds non-lock data; use another key or namespace")]
     #[non_exhaustive]
     WrongType {
         /// The requested lock.
@@ -150,7 +153,9 @@ pub enum LockError {
     /// The job was not enqueued, because the queue is full. The body did not run. The limit is
     /// [`max_jobs`](crate::LockManagerBuilder::max_jobs).
     #[cfg(feature = "queue")]
-    #[error("the queue is full ({stored} jobs) for lock `{key}`; start workers, or raise `max_jobs`")]
+    #[error(
+        "cannot enqueue a job for lock `{key}`: the queue is full ({stored} jobs); start workers, or raise `max_jobs`"
+    )]
     #[non_exhaustive]
     QueueFull {
         /// The requested lock.
@@ -162,7 +167,10 @@ pub enum LockError {
     /// identifier instead of the data, or raise
     /// [`max_job_size`](crate::LockManagerBuilder::max_job_size).
     #[cfg(feature = "queue")]
-    #[error("the job for lock `{key}` has {bytes} bytes, but `max_job_size` is {limit}")]
+    #[error(
+        "the job for lock `{key}` is too large ({bytes} bytes, limit {limit}); pass smaller arguments, or raise \
+         `max_job_size`"
+    )]
     #[non_exhaustive]
     JobTooLarge {
         /// The requested lock.
@@ -176,7 +184,7 @@ pub enum LockError {
     /// deserialization unchanged. The body did not run. Check the argument's `Serialize` and
     /// `Deserialize` implementations.
     #[cfg(feature = "queue")]
-    #[error("the argument `{argument}` of the job for lock `{key}` cannot be serialized and read back")]
+    #[error("cannot enqueue a job for lock `{key}`: the argument `{argument}` fails to round-trip through serde")]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -187,7 +195,7 @@ pub enum LockError {
         source: Box<dyn Error + Send + Sync>,
     },
     /// The backend does not support this option. No request was sent, and a retry cannot succeed.
-    #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
+    #[error("the backend{} does not support {option}; use {backends}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unsupported {
         /// The requested lock, if the error is about one.
@@ -215,7 +223,10 @@ pub enum LockError {
     /// [`forget`](crate::LockManager::forget) or `distributed-lock forget`. Otherwise use another
     /// key.
     #[cfg(feature = "once")]
-    #[error("the cached result of lock `{key}` cannot be read; `forget` it if the call may run again")]
+    #[error(
+        "the cached result of lock `{key}` cannot be read; if the call is safe to repeat, delete the result with \
+         `LockManager::forget`"
+    )]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
@@ -225,7 +236,7 @@ pub enum LockError {
     },
     /// The settings of a worker are wrong.
     #[cfg(feature = "queue")]
-    #[error("invalid worker: {reason}")]
+    #[error("invalid worker configuration: {reason}")]
     #[non_exhaustive]
     InvalidWorker {
         /// What is wrong, and how to fix it.
@@ -234,7 +245,7 @@ pub enum LockError {
     /// The manager is shut down or is shutting down. During a shutdown, bodies that are already
     /// running can still acquire more locks. Call `shutdown` only after everything else that uses
     /// locks has finished.
-    #[error("the lock manager is shut down, so it refused the call{}", for_key(.key.as_ref()))]
+    #[error("the request{} was refused because the lock manager is shut down", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {
         /// The requested lock, if the error is about one.
@@ -246,15 +257,15 @@ fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.and_then(Holder::open_tie).is_some() {
         "commit that transaction first, or retry later"
     } else {
-        "retry later, or wait longer"
+        "retry later, or let the call wait longer (see `on_conflict` and `wait`)"
     }
 }
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "make that body lock all the keys exclusively, and add `reentrant`"
+        "lock all the keys exclusively in the outer call, and add `reentrant` to the inner call"
     } else {
-        "add `reentrant` to the inner call, or use another key"
+        "use another key, or add `reentrant` to the inner call if it does not use `once`"
     }
 }
 
@@ -504,7 +515,7 @@ impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Expired => "its ttl ran out",
-            Self::Taken => "another caller holds it now",
+            Self::Taken => "another caller now holds the lock",
             Self::Missing => "its key is gone from the server",
             Self::MaxHold => "`max_hold` was exceeded",
             Self::Shutdown => "the manager was shut down",

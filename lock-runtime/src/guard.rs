@@ -133,7 +133,7 @@ impl LockGuard {
             ReleaseOutcome::Released => Ok(()),
             ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
             ReleaseOutcome::Failed(mut failure) => {
-                failure.reason += "; only the release has failed, and the lock expires after its ttl at the latest";
+                failure.reason += " (only the release failed, and the lock will expire within its ttl)";
                 Err(failure.into_lock_error(lease.key()))
             }
         }

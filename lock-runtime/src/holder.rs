@@ -93,7 +93,7 @@ impl OpenTie {
     fn describe(&self) -> String {
         let process = self.process();
         format!(
-            "an open tied transaction ({process}) of `{}` in `{}`, whose lease ended {:?} ago",
+            "an open tied transaction ({process}) from `{}` in `{}`, although the lease ended {:?} ago",
             self.owner(),
             self.function(),
             self.overdue
@@ -394,7 +394,7 @@ impl Holder {
             return tie.describe();
         }
         let mut owner = match (self.owner(), self.function()) {
-            ("", _) => "a client without an owner label".to_owned(),
+            ("", _) => "an unidentified client".to_owned(),
             (owner, "") => format!("`{owner}`"),
             (owner, function) => format!("`{owner}` in `{function}`"),
         };
@@ -402,11 +402,11 @@ impl Holder {
             owner += &format!(" (with one of {permits} permits)");
         }
         match self.lock.remaining {
-            None => format!("{owner}, and has no ttl"),
+            None => format!("{owner} and has no ttl"),
             Some(Duration::ZERO) => owner,
             Some(remaining) => {
                 let rounded = whole_millis(remaining);
-                format!("{owner} for {rounded:?} more, unless it is renewed or released")
+                format!("{owner} and expires in {rounded:?} unless renewed")
             }
         }
     }

@@ -34,7 +34,8 @@ impl Key {
             ),
             1..=MAX_KEY_BYTES => return Ok(()),
             length => format!(
-                "it has {length} bytes after percent-encoding, but at most {MAX_KEY_BYTES} are allowed; use a shorter identifier or a hash"
+                "the key is {length} bytes long after percent-encoding, but the limit is {MAX_KEY_BYTES}; use a \
+                 shorter identifier or a hash"
             ),
         };
         let key = self.shortened();
@@ -45,7 +46,7 @@ impl Key {
 impl Keys {
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if self.all().is_empty() {
-            let reason = "the list is empty; give `lock_all` at least one key".to_owned();
+            let reason = "the list of keys is empty; pass at least one key to `lock_all`".to_owned();
             return Err(LockError::InvalidKey {
                 key: Key::empty(),
                 reason,

@@ -225,11 +225,11 @@ impl CallOptions {
         self.is_leader = true;
         self.stopped_by = StoppedBy::Library;
         if self.wait.is_some_and(|wait| wait != MAX_DURATION) {
-            let reason = "leader election always waits without a limit; remove `wait`";
+            let reason = "leader election always waits indefinitely; remove `wait`";
             return Err(LockError::invalid_option(Some(key), "wait", reason));
         }
         if self.on_lost == OnLost::Continue {
-            let reason = "a leader always steps down when its lease is lost, because another replica takes over; remove `continue_when_lost`";
+            let reason = "a leader must step down when its lease is lost; remove `continue_when_lost`";
             return Err(LockError::invalid_option(Some(key), "continue_when_lost", reason));
         }
         Ok(self.wait_forever())
@@ -243,7 +243,7 @@ impl CallOptions {
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
             ("lock_all", keys.are_several(), "a periodic job must have a single key"),
-            ("wait", has_wait, "a periodic job always waits without a limit"),
+            ("wait", has_wait, "a periodic job always waits indefinitely"),
             ("hold_at_least", self.hold_at_least.is_some(), once_per_period),
             ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
             ("reentrant", self.reentrant, one_at_a_time),
@@ -373,10 +373,12 @@ impl CallOptions {
             Renew::Never => Ok(None),
             Renew::Third => Ok(Some(ttl / 3)),
             Renew::Every(period) if period < MIN_RENEW => Err(format!(
-                "{period:?} is too short; write at least {MIN_RENEW:?}, or turn renewal off"
+                "{period:?} is too short; use at least {MIN_RENEW:?}, or turn renewal off with `renew = false` or \
+                 `never_renew()`"
             )),
             Renew::Every(period) if period > ttl / 2 => Err(format!(
-                "{period:?} is over half of the ttl ({ttl:?}), so one lost reply would end the lease; write at most {:?}",
+                "{period:?} is more than half of the ttl ({ttl:?}), so the lease could expire after a single failed \
+                 renewal; use at most {:?}",
                 ttl / 2
             )),
             Renew::Every(period) => Ok(Some(period)),
@@ -388,7 +390,7 @@ impl CallOptions {
             (true, Some(_)) => {
                 Err("`shared` allows any number of holders, but `permits` limits their number; remove one of them")
             }
-            (false, Some(0)) => Err("it must be at least 1; with `permits = 0` nobody could acquire the lock"),
+            (false, Some(0)) => Err("with `permits = 0`, nobody could acquire the lock; use at least 1"),
             (true, None) => Ok(LockMode::Shared),
             (false, None) => Ok(LockMode::Exclusive),
             (false, Some(permits)) => Ok(LockMode::Permits(permits)),
@@ -436,7 +438,10 @@ impl ResolvedOptions {
         }
         let (min, max) = options.backoff;
         if min.is_zero() || min > max {
-            let reason = format!("{min:?}..{max:?}: the minimum must be above zero, and must not exceed the maximum");
+            let reason = format!(
+                "the range is {min:?}..{max:?}, but the minimum must be greater than zero and no \
+                greater than the maximum"
+            );
             return Err(invalid("backoff", &reason));
         }
         let mode = options.mode().map_err(|reason| invalid("permits", reason))?;
@@ -447,7 +452,10 @@ impl ResolvedOptions {
             .or(too_long("hold_at_least", options.hold_at_least))
             .or(too_long("backoff", Some(max)));
         if let Some(option) = too_long {
-            return Err(invalid(option, "it is over 100 years; use a shorter duration"));
+            return Err(invalid(
+                option,
+                "the duration is over 100 years; use a shorter duration",
+            ));
         }
         Ok(Self {
             site: options.site,
@@ -478,11 +486,11 @@ impl ResolvedOptions {
 pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
     if ttl < MIN_TTL {
         Err(format!(
-            "{ttl:?} is too short: one slow reply would end the lease; write at least {MIN_TTL:?}"
+            "{ttl:?} is too short to survive a slow reply from the server; use at least {MIN_TTL:?}"
         ))
     } else if ttl > MAX_DURATION {
         let reason =
-            "it is over 100 years, and a killed holder would keep the lock for that long; use a shorter duration";
+            "the ttl is over 100 years, so a crashed holder would block the lock forever; use a shorter duration";
         Err(reason.to_owned())
     } else {
         Ok(())

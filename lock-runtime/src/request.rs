@@ -365,7 +365,8 @@ impl LockRequest {
     }
 
     pub(crate) fn refuse_attempts(&self) -> Result<(), LockError> {
-        let reason = "it only applies to `every` and `cron`; remove it, and use `wait` to retry an acquire";
+        let reason = "only `every` and `cron` support `attempts`; remove `attempts` (to make `acquire` or `run` \
+            retry for longer, set `wait`)";
         let refuse = |_| Err(LockError::invalid_option(Some(self.keys.first()), "attempts", reason));
         self.attempts.map_or(Ok(()), refuse)
     }

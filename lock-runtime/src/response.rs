@@ -84,7 +84,7 @@ impl LockError {
             Kind::Mismatch => "the idempotency key was used for a different request",
             Kind::Internal => {
                 let error = crate::error::with_sources(self);
-                tracing::error!(error, "a request has failed with a lock error");
+                tracing::error!(error, "request failed with a lock error");
                 "internal server error"
             }
         }

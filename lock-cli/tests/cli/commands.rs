@@ -227,14 +227,14 @@ async fn show_names_waiting_processes() {
     eventually_blocking("it waits", TIMEOUT, || {
         run(&server.url(), &["show", "job"])
             .output
-            .contains("  web-2 in refund waits with 1 call\n")
+            .contains("  web-2 in refund has 1 call waiting\n")
     });
     assert!(run(&server.url(), &["show", "job"]).line("web-1").contains(" ship "));
     guard.release().await.unwrap();
     waiting.await.unwrap().unwrap().release().await.unwrap();
     let free = run(&server.url(), &["show", "job"]);
     assert!(
-        free.code == 1 && free.errors.contains("\"job\" is free on redis://127.0.0.1:"),
+        free.code == 1 && free.errors.contains("\"job\" is not held on redis://127.0.0.1:"),
         "{free:?}"
     );
     let _guard = one.lock("job").acquire().await.unwrap();
@@ -256,7 +256,7 @@ async fn shared_lock_is_listed_once_and_released_for_all() {
     assert!(
         run(&url, &["show", "catalogue"])
             .output
-            .contains("3 calls hold it at the same time")
+            .contains("3 calls hold the lock at the same time")
     );
     holders[0].lease().ensure_held().unwrap();
     let released = run(&url, &["release", "catalogue", "--yes"]);
@@ -283,7 +283,7 @@ async fn forget_deletes_cached_result() {
     assert_eq!((job(1).await, job(2).await), (1, 1));
     let forgotten = run(&url, &["forget", "nightly"]);
     assert!(
-        forgotten.code == 0 && forgotten.output.contains("the next call runs"),
+        forgotten.code == 0 && forgotten.output.contains("can run again"),
         "{forgotten:?}"
     );
     let again = run(&url, &["forget", "nightly"]);
@@ -308,7 +308,7 @@ async fn release_names_holder_and_asks_for_confirmation() {
     for (answer, code) in [("n", 1), ("y", 0)] {
         let prompt = Prompt::start(&server.url(), "release job");
         assert!(
-            prompt.question.contains("web-1 holds \"job\" for "),
+            prompt.question.contains("web-1 holds \"job\" (acquired "),
             "{}",
             prompt.question
         );
@@ -453,7 +453,7 @@ async fn purge_keeps_dead_letter_created_during_prompt() {
         let old = dead_letter(&locks, 1).await;
         let prompt = Prompt::start(&url, "queue purge");
         let question = &prompt.question;
-        assert!(question.contains(": 1 in the namespace \"lock:\""), "{question}");
+        assert!(question.contains("(1 in the namespace \"lock:\""), "{question}");
         assert_eq!(prompt.answer("n"), 1);
         assert!(locks.queue().get(old).await.unwrap().is_some());
 

@@ -180,9 +180,9 @@ async fn check_leader_and_hold_at_least(fixture: &Fixture) {
         let until_shown = |text| {
             eventually_blocking(text, TIMEOUT, || run(url, &["show", "projector"]).output.contains(text));
         };
-        until_shown(" is a standby, and waits with 2 more calls\n");
+        until_shown(" is a standby, and has 2 more calls waiting\n");
         standby.abort();
-        until_shown(" waits with 2 calls\n");
+        until_shown(" has 2 calls waiting\n");
         calls.abort();
     }
     standby.abort();
@@ -288,7 +288,7 @@ async fn show_and_release_report_open_tied_transaction() {
     for _ in 0..2 {
         let output = run(url, &["release", "a", "--yes"]);
         assert!(
-            output.code == 1 && output.line("is still held").contains(&named),
+            output.code == 1 && output.line("holds the lock until").contains(&named),
             "{output:?}"
         );
     }

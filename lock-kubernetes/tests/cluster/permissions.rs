@@ -184,7 +184,7 @@ async fn errors_explain_bad_namespace_or_token() {
 
     for name in ["", "Shop", "a/../b"] {
         let error = error_of(&in_namespace(name, None).await).await;
-        assert!(error.contains("is not the name of a Kubernetes namespace"), "{error}");
+        assert!(error.contains("is not a valid Kubernetes namespace name"), "{error}");
     }
     let error = error_of(&in_namespace(&namespace.name, Some("expired")).await).await;
     assert!(error.contains("check the client's token"), "{error}");

@@ -73,9 +73,7 @@ fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
             let name = attr.path().to_token_stream();
             errors.over(
                 attr,
-                format!(
-                    "`#[{name}]` on a parameter works only with {QUEUE}: write that option, or leave `#[{name}]` out"
-                ),
+                format!("`#[{name}]` on a parameter works only with {QUEUE}: set that option, or remove `#[{name}]`"),
             );
         }
     }
@@ -85,22 +83,21 @@ fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
 /// on.
 fn check_is_free(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
-    let advice = "a worker has no `self` to call a method on. Move the body and the attribute to a free function, pass the fields it needs as parameters, and call it from the method. Mark shared values, such as a connection pool, with `#[state]`";
+    let advice = "move the function out of its `impl` or trait, and pass shared values (such as a connection pool) \
+        as `#[state]` parameters";
     if async_trait::is_rewritten(&item.sig) {
         let message =
-            format!("{QUEUE} is for free functions, but `{name}` is a method under `#[async_trait]`: {advice}");
+            format!("{QUEUE} needs a free function, but `{name}` is a method under `#[async_trait]`: {advice}");
         errors.at(name.span(), message);
     } else if let Some(receiver) = item.sig.receiver() {
-        let message = format!("{QUEUE} is for free functions, but `{name}` is a method: {advice}");
+        let message = format!("{QUEUE} needs a free function, but `{name}` is a method: {advice}");
         errors.over(receiver, message);
     } else if let Some(this) =
         this_type(item.sig.inputs.to_token_stream()).or_else(|| this_type(item.sig.output.to_token_stream()))
     {
         errors.over(
             this,
-            format!(
-                "{QUEUE} is for free functions, but `{name}` uses `Self`, so it is in an impl or a trait: {advice}"
-            ),
+            format!("{QUEUE} needs a free function, but `{name}` uses `Self`: {advice}"),
         );
     }
 }
@@ -117,7 +114,10 @@ fn check_is_safe(item: &Item, errors: &mut Errors) {
     if let Safety::Unsafe(keyword) = &item.sig.safety {
         errors.at(
             keyword.span,
-            format!("a worker cannot ensure the safety conditions of an `unsafe fn`, so {QUEUE} does not allow one: leave `unsafe` out"),
+            format!(
+                "{QUEUE} does not allow an `unsafe fn`, because a worker cannot uphold its safety contract: \
+                remove `unsafe`"
+            ),
         );
     }
 }
@@ -128,10 +128,10 @@ fn check_is_not_generic(item: &Item, errors: &mut Errors) {
         let (what, instead) = match param {
             GenericParam::Lifetime(_) => ("lifetime", "remove the lifetime, and give the parameters owned types"),
             GenericParam::Type(_) => ("type parameter", "write a concrete type"),
-            GenericParam::Const(_) => ("const parameter", "write an ordinary parameter or a fixed value"),
+            GenericParam::Const(_) => ("const parameter", "use a function parameter or a constant instead"),
         };
         let message =
-            format!("{QUEUE} does not allow generics, because a job cannot store the {what} of a call: {instead}");
+            format!("{QUEUE} does not allow a generic function, because a job cannot store a {what}: {instead}");
         errors.over(param, message);
     }
 }
@@ -143,8 +143,8 @@ fn check_no_cfg(item: &Item, errors: &mut Errors) {
         errors.over(
             attr,
             format!(
-                "a job must have the same arguments in every build, so {QUEUE} allows no `#[cfg]` on a parameter: put the \
-                 `#[cfg]` on two separate functions, or make the parameter an `Option`"
+                "{QUEUE} does not allow `#[cfg]` on a parameter, because a job needs the same arguments in every \
+                 build: make the parameter an `Option`, or put `#[cfg]` on two versions of the function"
             ),
         );
     }
@@ -159,10 +159,10 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
     let owned = check_is_owned(pat, ty).map_err(|error| errors.push(error));
     let ParamKind::Named { name, .. } = &param.kind else {
         let problem = match &param.kind {
-            ParamKind::Unnamed { .. } => "`_` is not a name: write for example `_unused`",
-            _ => "a pattern is not a name: write a name, and destructure the value in the body",
+            ParamKind::Unnamed { .. } => "replace `_` with a name such as `_unused`",
+            _ => "replace the pattern with a name, and destructure the value in the body",
         };
-        errors.over(pat, format!("a job stores its arguments by name, and {problem}"));
+        errors.over(pat, format!("a job stores its arguments by name: {problem}"));
         return None;
     };
     owned.ok()?;
@@ -182,7 +182,8 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
         if attr.meta.require_path_only().is_err() {
             errors.over(
                 attr,
-                "`#[state]` takes no arguments: leave them out, and give the value to the worker with `worker.state(value)`",
+                "`#[state]` takes no arguments: write just `#[state]`, and pass the value to the worker with \
+                 `worker.state(value)`",
             );
         }
     }
@@ -205,31 +206,30 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
 fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
     let shared = "a `#[state]` value is shared between jobs";
     let Type::Reference(reference) = ungrouped(ty) else {
-        let owned = written(ungrouped(ty));
+        let owned = owned(ungrouped(ty));
         let message = format!("{shared}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`");
         return Err(syn::Error::new_spanned(ty, message));
     };
     let is_static = reference.lifetime.as_ref().is_some_and(|name| name.ident == "static");
     if reference.mutability.is_some() || is_static {
-        let elem = written(&reference.elem);
+        let owned = owned(ungrouped(&reference.elem));
         let message =
-            format!("{shared}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{elem}`");
+            format!("{shared}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{owned}`");
         return Err(syn::Error::new_spanned(ty, message));
     }
     let elem = ungrouped(&reference.elem);
-    let (borrowed, owned) = (written(elem), owned(elem));
-    let sized = "a worker looks up its state by type, and that type must be `Sized`";
-    if let Type::TraitObject(_) = elem {
-        let message = format!("{sized}: write `&std::sync::Arc<{borrowed}>`");
-        return Err(syn::Error::new_spanned(ty, message));
-    }
-    if owned != borrowed {
-        let message = format!("{sized}: write `&{owned}`, or wrap the value in your own struct");
+    let owned = owned(elem);
+    if owned != written(elem) {
+        let message = format!(
+            "the type behind a `#[state]` reference must be `Sized`: write `&{owned}`, or wrap the value in your own \
+             struct"
+        );
         return Err(syn::Error::new_spanned(ty, message));
     }
     check_borrows_nothing(
         &reference.elem,
-        "the worker keeps a `#[state]` value across jobs, so it cannot borrow: use a type without references or lifetime parameters",
+        "a `#[state]` value cannot contain borrowed data, because the worker keeps the value across jobs: use a \
+         type without references or lifetime parameters",
     )?;
     Ok((*reference.elem).clone())
 }
@@ -237,16 +237,14 @@ fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
 fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
     if let Type::Reference(reference) = ungrouped(ty) {
         let elem = ungrouped(&reference.elem);
-        let (borrowed, owned) = (written(elem), owned(elem));
+        let owned = owned(elem);
         let message = format!(
-            "{QUEUE} stores the arguments, and a reference is not valid by the time a worker runs the job: write \
-             `{pat}: {owned}`, or, for a value that the worker provides, `#[state] {pat}: &{borrowed}`"
+            "{QUEUE} cannot store a reference in a job: write `{pat}: {owned}`. For a shared value such as a \
+             connection pool, write `#[state] {pat}: &{owned}`"
         );
         return Err(syn::Error::new_spanned(ty, message));
     }
-    let if_borrowed = format!(
-        "{QUEUE} stores the arguments, and a borrowed value is not valid by the time a worker runs the job: write an owned type"
-    );
+    let if_borrowed = format!("{QUEUE} cannot store borrowed data in a job: use an owned type");
     check_borrows_nothing(ty, &if_borrowed)
 }
 
@@ -271,8 +269,7 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     for path in &given.value {
         let text = path.value();
         let segments: Vec<&str> = text.split("::").collect();
-        let example =
-            "write the crate name, the modules and the old function name, as in `formerly = \"shop::old_name\"`";
+        let example = "write the old path starting with the crate name, as in `formerly = \"shop::old_name\"`";
         if !segments.iter().all(|segment| is_name(segment)) {
             errors.over(path, format!("`{text}` is not the path of a function: {example}"));
         } else if segments.len() < 2 || ["crate", "self", "super", "Self"].contains(&segments[0]) {
@@ -297,7 +294,7 @@ fn check_names(arguments: &[Argument], errors: &mut Errors) {
     for alias in stored().flat_map(|stored| &stored.aliases) {
         let name = alias.value();
         if !names.insert(name.clone()) {
-            let message = format!("`{name}` is already the name or an alias of another argument: leave this alias out");
+            let message = format!("`{name}` is already the name or an alias of a parameter: remove this alias");
             errors.over(alias, message);
         }
     }
@@ -314,7 +311,8 @@ fn check_states(arguments: &[Argument], errors: &mut Errors) {
             errors.over(
                 ty,
                 format!(
-                    "a second `#[state]` of the type `{name}` is not allowed, because a worker has one value per type: wrap one of the two in a newtype, such as `struct Other({name});`"
+                    "two `#[state]` parameters have the type `{name}`, but a worker holds only one value per type: \
+                     use a newtype for one parameter, such as `struct Other({name});`"
                 ),
             );
         }

@@ -170,7 +170,7 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
     );
     one(
         &on(quote!(key = "k", attempts = 3), ship()),
-        "`attempts` has no effect with `on_conflict = \"fail\"`",
+        "`attempts` has no effect with the default `on_conflict = \"fail\"`",
     );
 }
 
@@ -192,7 +192,7 @@ fn method_is_rejected() {
         &function(quote!(
             async fn ship(a: Vec<Self>) -> R {}
         )),
-        "`ship` uses `Self`, so it is in an impl",
+        "`ship` uses `Self`: move the function out of",
     );
     one(
         &function(quote!(
@@ -216,7 +216,7 @@ fn unsafe_function_is_rejected() {
         &function(quote!(
             async unsafe fn ship() -> R {}
         )),
-        "leave `unsafe` out",
+        "remove `unsafe`",
     );
 }
 
@@ -226,19 +226,19 @@ fn generic_parameters_are_rejected() {
         &function(quote!(
             async fn ship<T: X>(a: T) -> R {}
         )),
-        "the type parameter of",
+        "cannot store a type parameter",
     );
     one(
         &function(quote!(
             async fn ship<const N: u8>() -> R {}
         )),
-        "the const parameter of",
+        "cannot store a const parameter",
     );
     one(
         &function(quote!(
             async fn ship<'a>(#[state] a: &'a u8) -> R {}
         )),
-        "the lifetime of",
+        "cannot store a lifetime",
     );
     one(&parameters(quote!(a: impl X)), "type of an `impl Trait`");
     one(&parameters(quote!(a: Vec<impl X>)), "type of an `impl Trait`");
@@ -247,23 +247,27 @@ fn generic_parameters_are_rejected() {
 
 #[test]
 fn job_arguments_must_be_named_and_owned() {
-    one(&parameters(quote!((a, b): (u8, u8))), "a pattern is not a name");
-    one(&parameters(quote!(ref a: u8)), "a pattern is not a name");
-    one(&parameters(quote!(_: u8)), "`_` is not a name");
+    one(&parameters(quote!((a, b): (u8, u8))), "replace the pattern with a name");
+    one(&parameters(quote!(ref a: u8)), "replace the pattern with a name");
+    one(&parameters(quote!(_: u8)), "replace `_` with a name");
     one(
         &parameters(quote!(a: &str)),
-        "write `a: String`, or, for a value that the worker provides, `#[state] a: &str`",
+        "write `a: String`. For a shared value such as a connection pool, write `#[state] a: &String`",
     );
     one(&parameters(quote!(a: &'static [Vec<u8>])), "write `a: Vec<Vec<u8>>`");
     one(
         &parameters(quote!(a: (&mut shop::Order<u8, u8>))),
         "write `a: shop::Order<u8, u8>`",
     );
-    one(&parameters(quote!(a: Option<&str>)), "a borrowed value is not valid");
-    one(&parameters(quote!(a: Cow<'_, str>)), "a borrowed value is not valid");
+    one(
+        &parameters(quote!(a: &dyn X)),
+        "write `#[state] a: &std::sync::Arc<dyn X>`",
+    );
+    one(&parameters(quote!(a: Option<&str>)), "cannot store borrowed data");
+    one(&parameters(quote!(a: Cow<'_, str>)), "cannot store borrowed data");
     one(
         &parameters(quote!(#[cfg(x)] a: u8)),
-        "allows no `#[cfg]` on a parameter",
+        "does not allow `#[cfg]` on a parameter",
     );
 }
 
@@ -275,16 +279,23 @@ fn state_must_be_shared_reference() {
         &parameters(quote!(#[state] db: &'static Db)),
         "write `#[state] db: &Db`",
     );
-    one(&parameters(quote!(#[state] db: &Db<'_>)), "it cannot borrow");
+    one(
+        &parameters(quote!(#[state] db: &Db<'_>)),
+        "cannot contain borrowed data",
+    );
     one(
         &parameters(quote!(#[state] db: &(dyn X + Send))),
         "write `&std::sync::Arc<dyn X + Send>`",
+    );
+    one(
+        &parameters(quote!(#[state] db: &'static str)),
+        "write `#[state] db: &String`",
     );
     one(&parameters(quote!(#[state] db: &[u8])), "write `&Vec<u8>`");
     one(&parameters(quote!(#[state] db: &str)), "write `&String`");
     one(
         &parameters(quote!(#[state] a: &Db, #[state] b: &Db)),
-        "a second `#[state]` of the type `Db`",
+        "two `#[state]` parameters have the type `Db`",
     );
     one(&parameters(quote!(#[state] #[state] a: &Db)), "given twice");
     one(&parameters(quote!(#[state = 1] a: &Db)), "takes no arguments");
@@ -295,7 +306,7 @@ fn state_must_be_shared_reference() {
 fn unsupported_serde_options_are_rejected() {
     one(
         &parameters(quote!(#[serde(rename = "b")] a: u8)),
-        "`rename` is not supported on a parameter",
+        "`#[serde(rename)]` is not supported on a parameter",
     );
     one(
         &parameters(quote!(#[serde(alias)] a: u8)),
@@ -309,7 +320,7 @@ fn unsupported_serde_options_are_rejected() {
     );
     one(
         &parameters(quote!(#[serde(default, default)] a: u8)),
-        "a second default",
+        "more than one default",
     );
     one(
         &parameters(quote!(#[serde(alias = "b")] a: u8, b: u8)),
@@ -369,7 +380,7 @@ fn former_path_must_be_complete_and_unique() {
     }
     one(&of(quote!(["a::b", "a::c", "a::b"])), "`a::b` is given twice");
     for nothing in [quote!([]), quote!(7), quote!(shop::send), quote!(["a::b", 7])] {
-        one(&of(nothing), "needs an earlier path of the function");
+        one(&of(nothing), "needs the function's old path");
     }
     assert_eq!(of(quote!(["a::b", "a::type"])), [""; 0]);
 }

@@ -632,8 +632,8 @@ impl<'a> Call<'a> {
     fn late_grant(&self) -> BackendError {
         let ttl = whole_millis(self.options.lease.ttl);
         BackendError::unknown(format!(
-            "the call got the lock so late that its lease of {ttl:?} had expired or was about to; use a longer ttl, \
-             or check for a slow connection or a blocked thread"
+            "too much of the {ttl:?} lease had elapsed before the call could start; increase `ttl`, or check for a \
+             slow connection or a blocked thread"
         ))
     }
 }

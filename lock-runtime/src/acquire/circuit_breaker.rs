@@ -63,7 +63,7 @@ impl Acquirer {
         let (lasted, probes) = (now.since(outage.since), outage.probes_due(now));
         outage.last_call = now;
         let reason = format!(
-            "requests to the lock server have been failing for {} s, so this one was not sent; the most recent failure was: {}",
+            "this request was not sent, because earlier requests have been failing for {} s (last error: {})",
             lasted.as_secs(),
             outage.reason
         );

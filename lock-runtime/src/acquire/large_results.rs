@@ -80,5 +80,7 @@ impl Acquirer {
 }
 
 fn too_slow() -> BackendError {
-    BackendError::transient("the cached result did not arrive in time; it is too large for this network")
+    BackendError::transient(
+        "the cached result is large and did not arrive in time; return a smaller result, or check the network",
+    )
 }

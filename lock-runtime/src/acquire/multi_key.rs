@@ -201,7 +201,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         // which the late release cannot affect.
         taken.steps = steps;
         return Err(BackendError::transient(
-            "the call got only some of its locks and released them, but the server has not confirmed that release in time; check the server's load and the network",
+            "the server did not confirm the release of a partially acquired multi-key lock; check the server's load \
+             and the network",
         ));
     }
     outcome
@@ -238,8 +239,8 @@ async fn collect_round(
         release::give_up(&acquirer.active_leases, step.clone(), ttl);
     }
     replies.extend(round.collect::<Vec<_>>().await);
-    let reason = "the server for one of the keys replied so late that the call released the locks it \
-                  already had; check the load on the servers";
+    let reason = "the server for one of the keys was too slow to reply, so the call released the locks it had already \
+                  acquired; check the load on the servers";
     replies.extend(
         given_up
             .into_iter()

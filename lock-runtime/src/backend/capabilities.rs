@@ -74,13 +74,14 @@ impl Capabilities {
 
     pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
         if self.has_single_keys_only && keys.are_several() {
-            let backends = "one broader key, or a `LockStore` whose `orders_fences_across_keys` returns true";
+            let backends = "a single key, or a `LockStore` whose `orders_fences_across_keys` returns true";
             return Err(unsupported(Some(keys.first()), "several keys in one call", backends));
         }
         let count = keys.all().len();
         if let Some(max) = self.max_keys.filter(|max| count > *max) {
             let reason = format!(
-                "the call has {count} keys, but this backend can lock at most {max} keys at once; lock one broader key instead"
+                "the call has {count} keys, but this backend allows at most {max} per call; use fewer, coarser-grained \
+                 keys"
             );
             return Err(LockError::invalid_option(Some(keys.first()), "keys", reason));
         }

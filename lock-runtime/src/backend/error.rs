@@ -126,12 +126,12 @@ pub(crate) enum Applied {
 }
 
 /// Formats `error` as a suffix for an error message: ` (error)` for an OS error, otherwise
-/// `: error`. [`LockError::backend`] removes the form with parentheses from the message, so an OS
+/// ` (cause: error)`. [`LockError::backend`] removes the first form from the message, so an OS
 /// error appears only as the source of the `LockError`.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),
-        None => format!(": {error}"),
+        None => format!(" (cause: {error})"),
     }
 }
 

@@ -90,7 +90,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
     let Some((scheme, _)) = url.split_once("://").filter(|(scheme, _)| !scheme.contains(['=', '@'])) else {
         return Err(invalid(
             "scheme",
-            format!("it is missing; start the URL with {}", schemes()),
+            format!("the URL has no scheme; start it with {}", schemes()),
         ));
     };
     let scheme = scheme.to_ascii_lowercase();
@@ -143,7 +143,7 @@ fn schemes() -> String {
         ("`redis://`", redis),
         ("`rediss://`", redis && tls),
         ("`redis+sentinel://`", redis),
-        ("`redis+cluster://` (`valkey` is an alias of `redis`)", redis),
+        ("`redis+cluster://`, `valkey://`", redis),
         ("`unix://`", redis),
         ("`redlock://`", cfg!(feature = "redlock")),
         ("`postgres://`", cfg!(feature = "postgres")),
@@ -165,9 +165,7 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
         "redis" | "rediss" | "unix" => Ok(url),
         scheme => Err(invalid(
             "scheme",
-            format!(
-                "`{scheme}://` does not name a single Redis server; each Redlock server needs a `redis://`, `rediss://` or `unix://` URL"
-            ),
+            format!("`{scheme}://` cannot be used for a Redlock server; use `redis://`, `rediss://` or `unix://`"),
         )),
     }
 }
@@ -176,7 +174,7 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
 fn missing_feature(server: &str, feature: &str) -> LockError {
     invalid(
         "scheme",
-        format!("{server} is not compiled in; run `cargo add lock-runtime --features {feature}`"),
+        format!("{server} support is not enabled; run `cargo add lock-runtime --features {feature}`"),
     )
 }
 

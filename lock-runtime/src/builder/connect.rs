@@ -42,19 +42,24 @@ impl LockManagerBuilder {
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
         if self.default_wait > Some(MAX_DURATION) {
-            return Err(invalid("default_wait", "it is over 100 years; use a shorter duration"));
+            return Err(invalid(
+                "default_wait",
+                "the duration is longer than 100 years; use a shorter one",
+            ));
         }
         let owner = self.owner.unwrap_or_else(default_owner);
         if owner.len() > 256 || owner.chars().any(char::is_control) {
-            let reason = "it must have at most 256 bytes and no control characters";
+            let reason = "the name must be at most 256 bytes long and contain no control characters";
             return Err(invalid("owner", reason));
         }
         if !has_complete_hash_tag(&self.settings.namespace) {
-            let reason = "it has a `{` that does not start a Redis Cluster hash tag; write a complete, non-empty tag as in `{shop}:`, or remove the `{`";
+            let reason = "the Redis Cluster hash tag is empty or has no closing `}`; write a complete tag, as in \
+                `{shop}:`, or remove the `{`";
             return Err(invalid("namespace", reason));
         }
         let Some(address) = self.address else {
-            let reason = "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`, or pass a `LockStore` to `.store(…)`";
+            let reason = "no URL is set; call `.url(\"redis://127.0.0.1:6379\")` on the builder, or pass a `LockStore` \
+                to `.store(…)`";
             return Err(invalid("url", reason));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;

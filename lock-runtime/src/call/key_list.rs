@@ -21,8 +21,10 @@ pub fn keys<Kind, L: KeyList<Kind>>(list: L) -> Vec<Key> {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a list of lock keys",
     label = "`keys` takes a `Vec`, slice, array, set, `Option` or iterator whose items are `Key`, `String` or `&str`",
-    note = "if this is a `Result`, write `?` after it, so that an error cannot count as an empty list",
-    note = "if the items have another type, convert them to strings, as in `keys = ids.iter().map(|id| format!(\"order:{{id}}\"))`; for one key, write `key = …`"
+    note = "if the expression is a `Result`, add `?` after it to propagate the error",
+    note = "if the items have another type, convert them to strings, as in \
+        `keys = ids.iter().map(|id| format!(\"order:{{id}}\"))`",
+    note = "for a single key, write `key = …` in place of `keys = …`"
 )]
 pub trait KeyList<Kind> {
     /// Converts each item to a [`Key`].

@@ -45,7 +45,7 @@ impl Default for Template {
 /// implements this; the trait exists only to give a clear compile error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be part of a lock key, because it does not implement `Display`",
-    label = "this placeholder's value has no text form",
+    label = "this placeholder's value does not implement `Display`",
     note = "use a field or method in the placeholder, as in `<order.id>` or `<path.display()>`, or implement `std::fmt::Display` for the type"
 )]
 pub trait KeyValue {
@@ -90,7 +90,9 @@ pub fn key<K: IntoKey>(key: K) -> Key {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
-    note = "pass the manager itself, as in `manager = self.locks`; if it is wrapped in a web framework's `State` or `Data`, write `manager = *locks`; to pass your own type, implement `AsRef<lock_runtime::LockManager>` for it"
+    note = "pass the manager itself, as in `manager = self.locks`",
+    note = "for a manager inside a web framework's `State` or `Data`, write `manager = *locks`",
+    note = "to pass your own type, implement `AsRef<lock_runtime::LockManager>` for it"
 )]
 pub trait ManagerRef {
     /// Returns the manager.

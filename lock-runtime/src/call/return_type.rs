@@ -18,7 +18,7 @@ use crate::error::LockError;
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` has no value for a call that was skipped",
+    message = "`{Self}` cannot represent a skipped call",
     label = "`on_conflict = \"skip\"` needs `Result<(), E>`, `Result<Option<T>, E>`, or `Result<T, E>` where `T: Skipped`",
     note = "write `Result<Option<{Self}>, E>`, or implement `lock_runtime::Skipped` for your type to define what a skipped call returns"
 )]
@@ -80,10 +80,11 @@ impl<T: Skipped, E: CarriesLockError> Skippable for Result<T, E> {
 /// An error type that can be made from a [`LockError`]. Every type with `From<LockError>`
 /// implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
-    message = "the error type `{Self}` cannot be made from a `LockError`",
+    message = "a `LockError` cannot be converted into the error type `{Self}`",
     label = "needs `{Self}: From<lock_runtime::LockError>`, or `error = …` in the attribute",
     note = "for a type from another crate: add `error = |error| …` to the attribute, with a function or closure from `LockError` to `{Self}`",
-    note = "for your own type: write `impl From<lock_runtime::LockError>` for it, or if it uses thiserror, add the variant `Lock(#[from] lock_runtime::LockError)`"
+    note = "for your own type: implement `From<lock_runtime::LockError>`; with thiserror, add the variant \
+            `Lock(#[from] lock_runtime::LockError)`"
 )]
 pub trait CarriesLockError {
     /// Converts the `LockError` with `From`.

@@ -57,7 +57,7 @@ impl LockRequest {
         options.permits.take_if(|permits| *permits == 1);
         if options.shared || options.permits > Some(1) {
             let option = if options.shared { "shared" } else { "permits" };
-            let reason = format!("a campaign elects a single leader; remove `{option}`");
+            let reason = format!("`campaign` elects only one leader; remove `{option}`");
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
         let candidate = Candidate::new(manager, keys, &options)?;

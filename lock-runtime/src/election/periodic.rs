@@ -126,7 +126,7 @@ impl LockRequest {
     {
         let ticks = if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
             let reason = format!(
-                "{period:?} cannot be used; the period must be a whole number of milliseconds between 1 ms and 100 years"
+                "the period must be a whole number of milliseconds between 1 ms and 100 years, but is {period:?}"
             );
             Err(("period", reason))
         } else {
@@ -286,7 +286,7 @@ impl Schedule {
         if max_attempts == 0 {
             return Err(invalid((
                 "attempts",
-                "with 0 the job would never run; use at least 1".to_owned(),
+                "a job with 0 attempts would never run; use at least 1".to_owned(),
             )));
         }
         let candidate = Candidate::new(manager, keys, &options)?;

@@ -62,9 +62,9 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         (json, ron) => {
             let [json, ron] = [json, ron].map(|read| {
                 read.err()
-                    .unwrap_or_else(|| "the value is different after deserialization".into())
+                    .unwrap_or_else(|| "the deserialized value differs from the original".into())
             });
-            Err(format!("storing it as JSON failed: {json}; the fallback to RON failed too: {ron}").into())
+            Err(format!("the value cannot be stored as JSON ({json}) or as RON ({ron})").into())
         }
     }
 }

@@ -13,7 +13,9 @@ use crate::encoding::{self, EncodingError, Fields};
 #[diagnostic::on_unimplemented(
     message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
-    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on the types of its fields; for a type from another crate, enable that crate's `serde` feature; for a value that the worker provides (a connection, a client), write `#[state] name: &{Self}`"
+    note = "for your own type: add `#[derive(serde::Serialize, serde::Deserialize)]` to `{Self}` and its field types",
+    note = "for a type from another crate: enable that crate's `serde` feature",
+    note = "for a value that the worker provides, such as a connection or a client: write `#[state] name: &{Self}`"
 )]
 pub trait Argument: Sized {
     #[doc(hidden)]
@@ -101,7 +103,8 @@ impl<T> Parameter<T> {
             // other types fail.
             None => (self.restore)("null").map_err(|_| {
                 Unreadable::argument(format!(
-                    "the argument `{name}` is missing: the job was enqueued by another version of the application, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"
+                    "the argument `{name}` is missing from the job; add `#[serde(default)]` to the parameter if it is \
+                     new, or `#[serde(alias = \"old_name\")]` if it was renamed"
                 ))
             }),
         }

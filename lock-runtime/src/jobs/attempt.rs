@@ -111,7 +111,8 @@ impl JobRun {
         }
         let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
         self.set_report(RunReport::Ended(Err(format!(
-            "the function did not run in the worker's task, because another attribute or a wrapper skipped it or moved it to another task{instead}; check the function's other attributes"
+            "the job's function did not run in the worker's task{instead}; check whether another attribute skips the \
+             function or spawns it in a new task"
         ))));
     }
 

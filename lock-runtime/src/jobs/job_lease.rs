@@ -207,7 +207,7 @@ impl JobLease {
     pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
         self.settled.store(true, Ordering::Release);
         self.send_result(result).await.unwrap_or_else(|_| {
-            let reason = "the background thread has ended, because the manager was shut down";
+            let reason = "the lock manager was shut down";
             Err(BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason))
         })
     }

@@ -121,6 +121,7 @@ fn not_one_call() -> LockError {
     LockError::invalid_option(
         None,
         "on_conflict",
-        "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`, but the future made no such call, made several, or waited for something else; write, for example, `PreparedJob::new(send_mail(id))`",
+        "`PreparedJob::new` takes exactly one direct call to a function with `on_conflict = \"queue\"`, as in \
+         `PreparedJob::new(send_mail(id))`; move any other `.await` out of the argument",
     )
 }

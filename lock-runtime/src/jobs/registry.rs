@@ -238,7 +238,8 @@ impl Functions {
 
 pub(super) fn missing_state_text(path: &str, state: &str) -> String {
     format!(
-        "this worker cannot run `{path}`, which needs a state of the type `{state}`; write `manager.worker().state(…)` with a value of this type"
+        "this worker cannot run `{path}`, which needs a `#[state]` value of type `{state}`; provide the value with \
+         `manager.worker().state(…)`"
     )
 }
 
@@ -250,8 +251,8 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     }
     let (one, other) = (one.path, other.path);
     format!(
-        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`, because each function has that path or \
-         lists it in `formerly`; remove it from `formerly` so that only one function uses it"
+        "both `{one}` and `{other}` would run the jobs enqueued under `{path}`; remove `{path}` from one \
+         function's `formerly`"
     )
 }
 

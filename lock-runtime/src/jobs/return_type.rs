@@ -25,7 +25,8 @@ use crate::error::LockError;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot represent a call that was enqueued to run later",
     label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `Result` whose value implements `Queued`",
-    note = "write `Result<lock_runtime::jobs::Outcome<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::jobs::Queued`, with `fn queued(ticket: lock_runtime::jobs::Ticket) -> Self`"
+    note = "write `Result<lock_runtime::jobs::Outcome<{Self}>, E>`, or implement `lock_runtime::jobs::Queued` for \
+            your type, with `fn queued(ticket: lock_runtime::jobs::Ticket) -> Self`"
 )]
 pub trait Queued {
     /// Returns the value for a call that was enqueued under `ticket`. Its body has not run.
@@ -143,7 +144,8 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is the type that `error` returns"
+    note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is the return type of the function in \
+            `error = …`"
 )]
 pub trait FallibleOrQueued: Fallible {
     /// Returns the value for an enqueued call.

@@ -131,7 +131,8 @@ impl JobStoreClient {
         }
         let reason = match failure.kind {
             BackendErrorKind::WrongType => format!(
-                "a Redis key of the job queue (`{}:…`) has an unexpected Redis type and was not changed; check whether another program writes keys with this prefix, or use another namespace",
+                "a Redis key of the job queue (`{}:…`) has the wrong type; check whether another program writes keys \
+                 with this prefix, or use another namespace",
                 self.store.channel()
             ),
             _ => failure.reason,

@@ -66,7 +66,8 @@ pub(super) fn run_settled(
         }
         (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
-                warn!(%ticket, suppressed, "the job lease (`job_ttl`) expired while the job was running; another worker may run it, too");
+                warn!(%ticket, suppressed, "the job's lease (`job_ttl`) expired while the job was running; another \
+                    worker may run the same job again");
             }
             "superseded"
         }
@@ -83,7 +84,8 @@ pub(super) fn run_settled(
             "handed back"
         }
         (_, JobResult::Postponed { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job did not get its lock, and will be retried");
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job could not start, and will be \
+                retried");
             "again"
         }
         (_, JobResult::Dead { cause, error }) => {
@@ -96,7 +98,8 @@ pub(super) fn run_settled(
         }
         (_, JobResult::Retry { delay, error, .. }) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
-                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job failed and will be retried; later jobs for its key wait");
+                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job failed and will \
+                    be retried; later jobs with the same key are blocked in the meantime");
             }
             "again"
         }
@@ -110,33 +113,37 @@ pub(super) fn not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &s
     let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) else {
         return;
     };
-    warn!(%ticket, reason, suppressed, "an enqueue failed but may have stored its job, and the job could not be withdrawn; it may run although its caller got an error");
+    warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
+        the job may still run");
 }
 
 pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
     let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) else {
         return;
     };
-    warn!(ticket = %job.id, reason, suppressed, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
+    warn!(ticket = %job.id, reason, suppressed, "could not save the outcome of a job; the job may run again after \
+        `job_ttl` expires");
 }
 
 /// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
 /// the last attempt or no worker could run them.
 pub(super) fn dead_lettered(tickets: &[Uuid]) {
     for ticket in tickets {
-        error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
+        error!(%ticket, "job became a dead letter: either its worker stopped during the last attempt, or no worker \
+            could run the job; see `distributed-lock queue`");
     }
 }
 
 pub(super) fn evicted(dead_letters: u64) {
     error!(
         dead_letters,
-        "the Redis server has evicted part of the job queue to free memory, and jobs that could not be restored became dead letters; set `maxmemory-policy noeviction`"
+        "Redis evicted part of the job queue to free memory; unrecoverable jobs are now dead letters. Set \
+         `maxmemory-policy noeviction` on the server"
     );
 }
 
 pub(super) fn state_missing(missing: &str) {
-    warn!("{missing}; if no other worker can run this function, its jobs become dead letters after an hour");
+    warn!("{missing}. The function's jobs become dead letters after an hour unless another worker can run them");
 }
 
 /// Warns that this worker cannot run a job of `function`. Called once per function.
@@ -144,7 +151,9 @@ pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     let reason = unless_redacted(reason, redact);
     warn!(
         function,
-        reason, "this worker cannot run some jobs; if no other worker can, they become dead letters after an hour"
+        reason,
+        "this worker cannot run some jobs; they become dead letters after an hour unless another worker can \
+            run them"
     );
 }
 
@@ -154,7 +163,7 @@ pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        error!(%error, "a worker panicked outside of the body, and the job will be retried; please report this bug");
+        error!(%error, "a worker panicked outside of the body, and the job may run again; please report this bug");
     }
 }
 

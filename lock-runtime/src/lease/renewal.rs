@@ -183,7 +183,8 @@ async fn renew_batch(mut batch: RenewalBatch) {
             // Treat overdue renewals as failed, so that they are retried. A late reply is still
             // applied, because the server may only be slow.
             () = &mut overdue, if !batch.leases.is_empty() => {
-                let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
+                let reason = "the server did not reply to a lease renewal in time; check the server's load and the \
+                    network";
                 batch.leases.keys().map(|index| (*index, Err(BackendError::unknown(reason)))).collect()
             }
         };

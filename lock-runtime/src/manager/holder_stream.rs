@@ -48,7 +48,7 @@ impl Holders {
                 BackendErrorKind::Unsupported => LockError::Unsupported {
                     key: None,
                     option: "`holders`",
-                    backends: "a built-in backend instead of a custom `LockStore`, or list the locks with the store's own tools",
+                    backends: "a built-in backend, or list the locks with your store's own tools",
                 },
                 _ => LockError::backend(None, error.reason, error.source),
             };

@@ -333,7 +333,7 @@ impl LockManager {
                 Acquisition::Lease(handle) => Ok(handle),
                 Acquisition::Cached(_) => Err(LockError::backend(
                     Some(keys.first().clone()),
-                    "the server sent a cached result that was not requested",
+                    "the server sent a cached result that was not requested; please report this",
                     None,
                 )),
             }
@@ -486,7 +486,10 @@ impl ManagerInner {
         let background = BackgroundRuntime::on_own_thread().map_err(|error| {
             LockError::backend(
                 Some(key.clone()),
-                format!("the thread that renews leases could not be started: {error}; check the process's limits on threads, open files and memory"),
+                format!(
+                    "could not start the lease renewal thread ({error}); check the process's limits on threads, \
+                    open files and memory"
+                ),
                 Some(error.into()),
             )
         })?;
@@ -547,7 +550,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
             if let Err(error) = acquirer.background().spawn(work).await {
                 // The task was cancelled because a concurrent `shutdown` call stopped the
                 // background thread. That call has already released the locks.
-                tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
+                tracing::debug!(%error, "a concurrent `shutdown` call has already shut down the manager");
             }
         }
         // The manager was never used. Skip `work`, whose timers need a tokio runtime.

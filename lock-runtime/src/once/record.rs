@@ -139,16 +139,16 @@ impl ResultSpec {
                 .any(|former| *former == path || *former == qualified);
             if !is_former && qualified != own.qualified_path() {
                 return Some(format!(
-                    "it was cached by another function, `{qualified}`; give each function its own key, or if that is this function's old name, write `formerly = \"{path}\"`"
+                    "another function, `{qualified}`, used the same key; give each function its own key, or add \
+                     `formerly = \"{path}\"` if you renamed the function"
                 ));
             }
         }
         // Compare only if both calls have a fingerprint, because a deploy may have added or removed
         // the option between them.
         let (own, stored) = (self.fingerprint.as_ref()?, field::<String>(fields, "fingerprint")?);
-        (*own.0 != stored).then(|| {
-            "it was cached by a call with a different `fingerprint`; use a new key for a new request".to_owned()
-        })
+        (*own.0 != stored)
+            .then(|| "the earlier call had a different `fingerprint`; use a new key for a new request".to_owned())
     }
 }
 
@@ -214,7 +214,7 @@ pub struct CachedResult {
 impl CachedResult {
     pub(crate) fn new(record: &str, remaining: Duration) -> Self {
         let fields: Fields = serde_json::from_str(record).unwrap_or_default();
-        let error = || field(&fields, "error").unwrap_or_else(|| "the record has an unknown format".to_owned());
+        let error = || field(&fields, "error").unwrap_or_else(|| "the cached result has an unknown format".to_owned());
         Self {
             function: ["qualified", "function", "request"]
                 .into_iter()

@@ -103,7 +103,7 @@ impl LockRequest {
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
             let reason = format!(
-                "`run_once` needs an exclusive lock on a single key, and cannot share an outer call's lease; remove `{option}`, or do not use `run_once`"
+                "`run_once` needs its own exclusive lock on a single key; remove `{option}`, or use `run` instead"
             );
             return Err(LockError::invalid_option(Some(&key), option, reason));
         }

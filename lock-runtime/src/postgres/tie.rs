@@ -60,7 +60,8 @@ impl Tie {
             LockError::invalid_option(
                 None,
                 "tie",
-                "a transaction cannot be tied outside of a locked body; begin it in the annotated function itself, not in a spawned task. If `keys` is empty, nothing is locked, so return before the tie. With a `LockGuard`, use `guard.lease().tie()`",
+                "this task is outside of a locked body, or `keys` is empty; begin the transaction in the annotated \
+                 function (not in a spawned task), or use `guard.lease().tie()`",
             )
         };
         current().ok_or_else(outside)?.tie()
@@ -110,14 +111,14 @@ impl Tie {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
         let Some(pending) = self.lease.inner().result.get() else {
             return Err(invalid(
-                "the function that holds this lock has no `once` option, so it has no result to cache; add `once`, or, if an outer function has `once`, store the result with that function's tie"
+                "the function that holds this lock has no `once` option; add `once`, or tie the transaction in an \
+                 outer function that has `once`"
                     .to_owned(),
             ));
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
             invalid(format!(
-                "this value cannot be read as the `T` of the function's `Result<T, _>` ({error}); pass the value that \
-                 the function returns in `Ok`"
+                "{error}; the value must have the same type that the function returns in `Ok`"
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));

@@ -328,7 +328,8 @@ async fn explain(error: Error, tie: &Tie) -> Error {
         Ok(()) => ours(LockError::invalid_option(
             Some(tie.lease.key()),
             "tie",
-            "the transaction is in another database than the locks; create the manager with `LockManager::builder().sqlx_pool(&pool)`",
+            "the transaction and the locks are in different databases; build the manager from the same pool with \
+             `LockManager::builder().sqlx_pool(&pool)`",
         )),
         Err(lost) if lost.is_lost() => ours(lost),
         Err(_) => error,

@@ -22,7 +22,7 @@ use super::{DEFAULT_LIMIT, Shield, shield};
 /// let app: Router = Router::new().route("/orders/{id}/ship", post(ship)).layer(ShieldLayer::new());
 /// ```
 #[derive(Debug, Clone, Copy)]
-#[must_use = "a layer does nothing before it is added to a service"]
+#[must_use = "a layer does nothing until it is added to a service"]
 pub struct ShieldLayer {
     limit: Duration,
 }

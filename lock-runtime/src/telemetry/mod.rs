@@ -149,20 +149,31 @@ impl Telemetry {
     #[cfg(feature = "once")]
     pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, "the result of the call cannot be serialized, so later calls for its key get an error");
+            warn!(
+                key = %subscriber.shown(key), reason,
+                "the call's result cannot be serialized, so later calls with this key return an error"
+            );
         });
     }
 
     pub(crate) fn cancelled(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
+            warn!(
+                key = %subscriber.shown(key), function,
+                "a body was cancelled halfway, so its last write may land after the lock is released; wrap the call in \
+                 `shield`, or add `ShieldLayer` to the service"
+            );
         });
     }
 
     pub(crate) fn blocked_by_tie(&self, key: &Key, tie: &OpenTie) {
         self.emit(|subscriber| {
             let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));
-            warn!(key = %subscriber.shown(key), pid, owner, function, overdue_ms, "a call is blocked by an open tied transaction whose lease has ended; if that is the caller's own transaction, the call waits for itself: commit before the call, or take the lock once around the whole transaction");
+            warn!(
+                key = %subscriber.shown(key), pid, owner, function, overdue_ms,
+                "this call is blocked by an open tied transaction that outlived its lease; if the transaction is your \
+                 own, commit it first, or acquire the lock once around the whole transaction"
+            );
         });
     }
 
@@ -202,18 +213,25 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
 }
 
 pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
-    warn!(key = %shown(key, redact), reason, suppressed, "requests to the lock backend fail, so this replica cannot become the leader or run the periodic job; retrying");
+    warn!(
+        key = %shown(key, redact), reason, suppressed,
+        "a request to the lock backend failed, so this replica cannot become the leader or run the periodic job; \
+         retrying"
+    );
 }
 
 pub(crate) fn store_watch_failed(reason: &str) {
     warn!(
         reason,
-        "the lock store cannot report releases, so waiters poll and take longer to get their locks"
+        "could not watch the lock store for releases; waiting calls fall back to polling, which is slower"
     );
 }
 
 pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str, suppressed: u64) {
-    warn!(key = %shown(key, redact), tick_ms, attempt, error, suppressed, "a run of a periodic job failed; it is retried until its `attempts` are used or the next tick is due");
+    warn!(
+        key = %shown(key, redact), tick_ms, attempt, error, suppressed,
+        "a periodic job failed; retrying until `attempts` is exhausted or the next tick is due"
+    );
 }
 
 pub(crate) fn last_periodic_run_failed(
@@ -224,7 +242,10 @@ pub(crate) fn last_periodic_run_failed(
     error: &str,
     suppressed: u64,
 ) {
-    warn!(key = %shown(key, redact), tick_ms, attempt, error, suppressed, "a run of a periodic job failed; it has used all its `attempts`, so this tick is left out");
+    warn!(
+        key = %shown(key, redact), tick_ms, attempt, error, suppressed,
+        "a periodic job failed and has no `attempts` left; it will not run again until the next tick"
+    );
 }
 
 pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {
@@ -232,11 +253,19 @@ pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason
 }
 
 pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
-    warn!(key = %shown(key, redact), ahead_ms, "the server's clock went back, so a periodic job's last successful run is now in the future, and the job pauses until then; to resume it now, run `distributed-lock forget` with its key");
+    warn!(
+        key = %shown(key, redact), ahead_ms,
+        "this periodic job is paused because the server's clock went back; wait for the clock to catch up, or run \
+         `distributed-lock forget <key>` to resume the job"
+    );
 }
 
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
-    warn!(key = %shown(key, redact), permits, others, "callers of one lock use different numbers of permits; this is normal only during a deploy");
+    warn!(
+        key = %shown(key, redact), permits, others,
+        "callers disagree on `permits` for this lock; unless a deploy is changing the value, use the same `permits` \
+         everywhere"
+    );
 }
 
 pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {

@@ -16,7 +16,7 @@ fn assert_reports(error: &LockError, owner: &str, when: &str) {
     let remaining = holder.remaining();
     assert!(remaining > TTL / 2 && remaining <= TTL, "{when}: {remaining:?}");
     let text = error.to_string();
-    let seconds = format!("for {}", remaining.as_secs());
+    let seconds = format!("expires in {}", remaining.as_secs());
     assert!(text.contains(&seconds), "{when}: {text}");
     assert!(text.contains(owner) && text.contains("job"), "{when}: {text}");
 }

@@ -173,7 +173,7 @@ async fn result_of_another_type_fails_without_running_body() {
         locks.lock(KEY).run_once(DAY, text).await.unwrap().unwrap();
         let unreadable = job(locks, &ran).await.unwrap_err();
         assert!(matches!(unreadable, LockError::UnreadableResult { .. }), "{unreadable}");
-        assert!(unreadable.to_string().contains("`forget`"), "{unreadable}");
+        assert!(unreadable.to_string().contains("`LockManager::forget`"), "{unreadable}");
         assert_eq!((ran.get(), unreadable.key().unwrap().as_str()), (0, KEY));
         locks.forget(KEY).await.unwrap();
         job(locks, &ran).await.unwrap().unwrap();

@@ -92,7 +92,7 @@ async fn unneeded_password_connects_or_error_suggests_removing_it() {
     let connected = LockManager::connect(&server.url_with(&format!(":{SECRET}@"), "")).await;
     match connected {
         Ok(manager) => works(&manager).await,
-        Err(error) => names(&error, "if the server has no password, leave it out"),
+        Err(error) => names(&error, "remove them if the server requires no password"),
     }
 }
 
@@ -239,7 +239,7 @@ async fn valkey_schemes_are_aliases_of_redis_schemes() {
         if scheme.starts_with("valkeys") {
             builder = builder.tls(Tls::new().ca(Authority::new().pem()));
         }
-        names(&builder.connect().await.unwrap_err(), "is it running");
+        names(&builder.connect().await.unwrap_err(), "Redis server is running");
     }
 }
 
@@ -261,7 +261,7 @@ async fn unreachable_master_error_points_to_sentinel_configuration() {
     let sentinel = sentinel(master, "");
     let error = refused(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port())).await;
     names(&error, &format!("127.0.0.1:{master}"));
-    names(&error, "the sentinels report this address for the master");
+    names(&error, "the master's address from the sentinels");
     names(&error, "sentinel monitor");
 }
 
@@ -310,7 +310,7 @@ async fn multi_server_url_without_running_server_is_unavailable() {
     ] {
         let error = refused(url).await;
         assert!(error.is_unavailable(), "{url}: {error:?}");
-        assert!(error.to_string().contains("is it running"), "{url}: {error}");
+        assert!(error.to_string().contains("Redis server is running"), "{url}: {error}");
     }
 }
 

@@ -287,10 +287,10 @@ async fn missing_waiter_permissions_log_warnings() {
             .events(|event| event.is_warning() && event.fields.say(text))
             .len()
     };
-    let before = ["may not subscribe", "cannot use the wait queue"].map(warnings);
+    let before = ["lacks permission to subscribe", "cannot use the wait queue"].map(warnings);
     let call = locks.lock("job").wait(Duration::from_secs(2)).acquire().await;
     assert!(call.unwrap_err().is_conflict());
-    let after = ["may not subscribe", "cannot use the wait queue"].map(warnings);
+    let after = ["lacks permission to subscribe", "cannot use the wait queue"].map(warnings);
     assert!(after[0] > before[0] && after[1] > before[1], "{after:?}");
 }
 

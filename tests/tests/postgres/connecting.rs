@@ -162,7 +162,7 @@ fn parameters_of_other_clients_are_ignored_and_logged() {
     let events = traces.events(|event| event.fields.say("`pgbouncer`"));
     assert_eq!(
         events[0].fields.get("parameters"),
-        "`pgbouncer`, `statement-cache-capacity`, `options[search_path]`, `pool_mode`, after `password`"
+        "`pgbouncer`, `statement-cache-capacity`, `options[search_path]`, `pool_mode`, the parameter after `password`"
     );
 }
 

@@ -432,10 +432,10 @@ fn unsupported_certificate_error_names_reason() {
     for (options, reason) in [
         (signed_by("issuer", CA), "reissue it with `CA:FALSE`"),
         (signed_by("root", &format!("{pss}:max")), "`rsa_pss_saltlen:digest`"),
-        (signed_by("root", "-sha224"), "does not support the signature"),
+        (signed_by("root", "-sha224"), "unsupported signature algorithm"),
         (
             signed_by("root", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"),
-            "no algorithm in common",
+            "no TLS algorithm in common",
         ),
     ] {
         let mut chain = setup.issue("localhost", &options);
@@ -513,7 +513,7 @@ fn hosts_variables_and_files_are_read_like_psql() {
     setup.both_connect(&["postgres://…"]);
     setup.both_fail(&["postgres://guarded@localhost:P/shop", "postgres://…?sslmode=require"]);
     let both_attempts = setup.manager("postgres://guarded@localhost:P/shop").unwrap_err();
-    for part in ["unavailable", "not trusted", "and without TLS", "password missing"] {
+    for part in ["unavailable", "not trusted", "without TLS also", "password missing"] {
         assert_says(&both_attempts, part);
     }
 }

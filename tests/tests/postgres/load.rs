@@ -216,7 +216,7 @@ async fn call_with_too_many_keys_fails_before_any_request() {
     let locks = lock_runtime::LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap();
     let keys = (0..1_001).map(|id| id.to_string());
     let error = locks.lock_all(keys).acquire().await.unwrap_err();
-    assert_says(&error, "at most 1000 keys");
+    assert_says(&error, "1001 keys, but this backend allows at most 1000");
     assert!(!error.is_unavailable(), "a retry cannot help");
 }
 

@@ -101,7 +101,7 @@ async fn conflict_names_open_transaction_which_can_still_commit() {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
         let error = book_or_fail(locks, &transaction).await.unwrap_err();
-        assert_says(&error, "of `one` in `postgres::open_ties::book_or_fail`");
+        assert_says(&error, "from `one` in `postgres::open_ties::book_or_fail`");
         assert_says(&error, "commit that transaction first");
         transaction.assert_blocks(Err::<(), _>(error));
         let wanted = [(&["a"][..], 1), (&["b", "a"], 1), (&["a", "c"], 1), (&["a"], 2)];
@@ -126,7 +126,7 @@ async fn conflict_names_transaction_whose_lease_has_ended() {
         let error = book(locks, &transaction, (&["a"], 2), Duration::ZERO)
             .await
             .unwrap_err();
-        assert_says(&error, "of `one` in");
+        assert_says(&error, "from `one` in");
         transaction.assert_blocks(Err::<(), _>(error));
 
         // Readers do not block each other, but their transaction blocks a writer.

@@ -70,7 +70,7 @@ async fn full_disk_is_reported_as_unavailable() {
         std::os::unix::fs::symlink("/dev/full", &file).unwrap();
         server.restart();
         let text = async || unavailable(&locks).await.to_string();
-        let names_disk = async || text().await.contains("disk of the server is full");
+        let names_disk = async || text().await.contains("free up disk space");
         eventually("the error", TIMEOUT, names_disk).await;
         std::fs::rename(saved, file).unwrap();
         server.restart();

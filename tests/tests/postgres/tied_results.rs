@@ -70,7 +70,10 @@ async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
         let body = async {
             let tie = Tie::current()?;
-            assert_says(&tie.with_result("seven").unwrap_err(), "cannot be read as the `T` of");
+            assert_says(
+                &tie.with_result("seven").unwrap_err(),
+                "the same type that the function returns",
+            );
             run_tie(&client, &tie.with_result(&7)?).await.unwrap();
             let second = run_tie(&client, &tie.with_result(&8)?).await.unwrap_err();
             assert_says(second.as_db_error().unwrap(), "already cached another result");
@@ -81,7 +84,7 @@ async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
             // `()` would be read back as `None`.
             assert_says(
                 &Tie::current()?.with_result(&()).unwrap_err(),
-                "cannot be read as the `T` of",
+                "the same type that the function returns",
             );
             Ok::<_, LockError>(Some(()))
         };

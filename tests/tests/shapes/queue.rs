@@ -191,7 +191,8 @@ fn worker_warns_about_each_function_with_missing_state() {
     let one = lacking(every_queue::lend_all_but_one(locks.worker()));
     assert!(!one.is_empty() && one.len() < all.len(), "{one:?}");
     assert!(
-        one.iter().all(|text| text.contains("needs a state of the type `u8`")),
+        one.iter()
+            .all(|text| text.contains("needs a `#[state]` value of type `u8`")),
         "{one:?}"
     );
 }

@@ -210,7 +210,7 @@ async fn split_vote_does_not_wait_for_known_hung_server() {
     let request = locks.lock("job").wait(Duration::from_secs(3));
     let error = request.acquire().await.unwrap_err();
     assert!(
-        error.to_string().contains("no caller has the lock on a majority"),
+        error.to_string().contains("so this call did not get a majority"),
         "{error}"
     );
     // Each attempt sends an acquire and a release. Waiting 1 s for the hung server in each attempt

@@ -18,7 +18,7 @@ async fn duplicate_server_is_rejected() {
         let error = connect_error(&format!("redlock://127.0.0.1:{one},127.0.0.1:{other},{host}:{one}")).await;
         assert!(matches!(error, LockError::InvalidUrl { .. }), "{error:?}");
         let text = error.to_string();
-        let names_alias = text.contains("one server") && text.contains(&one.to_string());
+        let names_alias = text.contains("the same server") && text.contains(&one.to_string());
         assert!(names_alias || host != "localhost", "{text}");
     }
 }

@@ -300,7 +300,7 @@ async fn begin_fails_unless_lock_is_held_in_same_database() {
     let in_memory = LockManager::in_memory().lock("a").run(begin()).await.unwrap();
     assert!(matches!(source(&in_memory), LockError::Unsupported { .. }));
     let server = PostgresServer::start();
-    let (pool, text) = (pool_for(&server.url()).await, "another database than the locks");
+    let (pool, text) = (pool_for(&server.url()).await, "locks are in different databases");
     let without_schema = bank.locks.lock("a").run(TiedTransaction::begin(&pool)).await.unwrap();
     assert_says(source(&without_schema), text);
     let elsewhere = LockManager::connect(server.url()).await.unwrap();
@@ -321,7 +321,7 @@ async fn failed_rolled_back_or_dropped_transaction_writes_nothing() {
     let body = async {
         assert_says(
             source(&booked().await.commit_with("text").await),
-            "cannot be read as the `T` of",
+            "the same type that the function returns",
         );
         let mut aborted = booked().await;
         aborted.execute("SELECT 1 / 0").await.unwrap_err();

@@ -113,7 +113,7 @@ async fn limited<T>(
 }
 
 pub(super) fn no_reply() -> BackendError {
-    BackendError::unknown("the lock store did not reply in time; it hangs, is overloaded, or the network is down")
+    BackendError::unknown("the lock store did not reply in time; check the store's health and the network")
 }
 
 pub(super) fn failed(error: StoreError) -> BackendError {

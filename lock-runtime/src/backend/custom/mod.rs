@@ -67,12 +67,14 @@ impl CustomBackend {
             ("credentials", settings.credentials.is_some()),
         ];
         if let Some((option, _)) = for_urls.into_iter().find(|(_, is_set)| *is_set) {
-            let reason = "it does not apply to a `LockStore`; leave it out, and configure the store's own client";
+            let reason = "this option does not apply to a `LockStore`; remove the option, and configure the store's \
+                          own client instead";
             return Err(LockError::invalid_option(None, option, reason));
         }
         let thread = StoreThread::new().map_err(|error| {
             let reason = format!(
-                "the lock store's thread could not be started: {error}; check the process's limits on threads, open files and memory"
+                "cannot start the lock store's thread ({error}); check the process's limits on threads, open files and \
+                 memory"
             );
             LockError::backend(None, reason, None)
         })?;

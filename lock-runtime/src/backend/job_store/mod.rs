@@ -53,7 +53,7 @@ pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
 /// The start of the error text of a job that stayed unsupported for [`MAX_UNSUPPORTED_TIME`]. The
 /// error of the worker that marked it as unsupported is appended.
 pub(crate) const UNSUPPORTED_ERROR: &str =
-    "for an hour, no worker could run this job; the first worker that tried reported: ";
+    "gave up after an hour because no worker could run this job; the first error was: ";
 
 #[derive(Debug, Clone)]
 pub(crate) struct NewJob {

@@ -56,7 +56,8 @@ pub(crate) enum CredentialsError {
     #[error("the `credentials` callback panicked; look for the panic message on stderr")]
     Panicked,
     #[error(
-        "the `credentials` callback did not return within {CALLBACK_TIMEOUT:?}; check the service that it gets the credentials from, or cache them"
+        "the `credentials` callback did not return within {CALLBACK_TIMEOUT:?}; check the service that issues the \
+         credentials, or cache them"
     )]
     Timeout,
 }

@@ -51,7 +51,7 @@ pub(crate) async fn tcp(host: &str, port: u16, keepalive: Keepalive) -> Result<B
     let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
     if connecting.is_empty() {
         return Err(TcpError::UnknownHost(io::Error::other(
-            "the host name resolved to no IP address",
+            "the DNS lookup returned no IP address",
         )));
     }
     let (stream, _) = select_ok(connecting).await.map_err(TcpError::Unreachable)?;

@@ -16,25 +16,31 @@ pub(crate) fn check_login(url: &str) -> Result<(), LockError> {
     }
     Err(invalid(
         "user and password",
-        "they contain an unescaped `/`, `?` or `#`; write `%2F` for `/`, `%3F` for `?` and `%23` for `#`",
+        "found an unescaped `/`, `?` or `#`; write `%2F` for `/`, `%3F` for `?` and `%23` for `#`",
     ))
 }
 
 pub(crate) fn parse(url: &str) -> Result<Url, LockError> {
     Url::parse(url).map_err(|error| match error {
-        ParseError::EmptyHost => invalid("host", "it is missing; write for example `redis://127.0.0.1:6379`"),
+        ParseError::EmptyHost => invalid(
+            "host",
+            "the host is missing; write a URL such as `redis://127.0.0.1:6379`",
+        ),
         ParseError::InvalidPort if url.contains(',') => invalid(
             "port",
-            "it is not a number, probably because the URL contains a comma; to list several servers, use `redis+sentinel://`, `redis+cluster://` or `redlock://`",
+            "not a number, probably because the URL contains a comma; to list several servers, use \
+             `redis+sentinel://`, `redis+cluster://` or `redlock://`",
         ),
-        ParseError::InvalidPort => invalid("port", "it is not a number from 1 to 65535"),
+        ParseError::InvalidPort => invalid("port", "must be a number from 1 to 65535"),
         ParseError::IdnaError
         | ParseError::InvalidIpv4Address
         | ParseError::InvalidIpv6Address
-        | ParseError::InvalidDomainCharacter => invalid("host", format!("{error}; write a valid host name or IP address")),
+        | ParseError::InvalidDomainCharacter => {
+            invalid("host", format!("{error}; write a valid host name or IP address"))
+        }
         error => invalid(
             "URL",
-            format!("{error}; write for example `redis://user:password@host:6379/0`"),
+            format!("{error}; write a URL such as `redis://user:password@host:6379/0`"),
         ),
     })
 }

@@ -120,7 +120,8 @@ impl Connector {
         }
         if namespace.is_none() {
             return Err(BackendError::permanent(
-                "this database has no lock schema for this version of lock-runtime, and the CLI does not create one; check the database in the URL, and that the CLI is not newer than your services",
+                "the `distributed_lock` schema is missing, or is too old for this CLI; check the database in the URL, \
+                 or use the CLI version that matches your services",
             ));
         }
         schema::install(connection).await?;

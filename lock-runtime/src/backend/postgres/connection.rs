@@ -40,8 +40,8 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
 /// Selects three columns: why the server cannot store locks (NULL if it can), whether the schema
 /// exists, and the server process id.
 const CHECK_SERVER: &str = "SELECT CASE
-    WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
-    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; the URL must lead to the primary, and the database user must not be read-only'
+    WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; point the URL at the primary'
+    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; point the URL at the primary, and use a database user that is not read-only'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
@@ -196,8 +196,7 @@ impl Connection {
         // synchronous standby. The warning does not say which statement it is about, so from then
         // on fail every statement on this connection.
         if self.is_unconfirmed.load(Ordering::Acquire) {
-            let reason =
-                "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
+            let reason = "PostgreSQL's synchronous standby has not confirmed the commit; check `pg_stat_replication`";
             return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify).map_err(|mut failure| {

@@ -143,7 +143,10 @@ impl Endpoint {
             with_tls.kind = without_tls.kind;
         }
         if with_tls.reason != without_tls.reason {
-            with_tls.reason = format!("{}; and without TLS: {}", with_tls.reason, without_tls.reason);
+            with_tls.reason = format!(
+                "{} (the attempt without TLS also failed: {})",
+                with_tls.reason, without_tls.reason
+            );
         }
         Err(with_tls)
     }
@@ -194,7 +197,8 @@ impl Endpoint {
 
     fn unreachable(&self, error: io::Error) -> BackendError {
         let mut failure = BackendError::transient(format!(
-            "cannot connect to PostgreSQL at {}:{}{}; check the server, and the host and port in the URL",
+            "cannot connect to PostgreSQL at {}:{}{}; check that the server is running and that the URL has the right \
+             host and port",
             self.address,
             self.port,
             cause(&error)
@@ -223,7 +227,7 @@ fn servers(parameters: &Parameters) -> Result<Vec<Server<'_>>, LockError> {
     }
     let count = addresses.len().max(hosts.len()).max(1);
     if ports.len() > 1 && ports.len() != count {
-        return Err(parameters.invalid("port", "must be one port, or list one port for each host"));
+        return Err(parameters.invalid("port", "must list either a single port or one port for each host"));
     }
     let server = |index: usize| {
         let address = addresses.get(index).copied().filter(|address| !address.is_empty());

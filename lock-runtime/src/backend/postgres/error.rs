@@ -18,21 +18,18 @@ pub(super) fn classify(error: Error) -> BackendError {
             let (kind, advice) = match refusal.code().code() {
                 "42501" => (
                     Permanent,
-                    "; run the GRANT statements of `lock_runtime::guide::postgres` for this role",
+                    "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`",
                 ),
                 "25006" => (
                     Transient,
-                    "; the URL must lead to the primary, and the database user must not be read-only",
+                    "; point the URL at the primary, and use a database user that is not read-only",
                 ),
-                "53100" => (Transient, "; the disk of the server is full, so free up space there"),
+                "53100" => (Transient, "; free up disk space on the server"),
                 "53300" => (
                     Transient,
-                    "; each lock manager needs up to 5 connections, so raise the connection limit or use a pooler",
+                    "; raise the connection limit or use a pooler (each lock manager needs up to 5 connections)",
                 ),
-                "55P03" => (
-                    Transient,
-                    "; another session holds a database lock that this library needs; find that session in `pg_stat_activity`",
-                ),
+                "55P03" => (Transient, "; find the blocking session in `pg_stat_activity`"),
                 _ => (Transient, ""),
             };
             // `advice` is non-empty only for the error codes listed above. Those errors occur
@@ -40,7 +37,7 @@ pub(super) fn classify(error: Error) -> BackendError {
             // commit, or come from a pooler, so its outcome is unknown.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
-            let reason = format!("PostgreSQL refused: {}{advice}", refusal.message());
+            let reason = format!("PostgreSQL error: {}{advice}", refusal.message());
             BackendError::new(kind, applied, reason)
         }
         None => {
@@ -63,7 +60,8 @@ fn advice(error: &Error, cause: &str) -> String {
         Some(rustls::Error::InvalidMessage(_)) => None,
         // Skip `tls::advice`, because its hint about client certificates applies only to Redis.
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::HandshakeFailure)) => Some(
-            "TLS: the server and the crypto provider have no algorithm in common; if the server's key is ECDSA P-521, use the feature `tls-aws-lc-rs`; otherwise check the server's key, `ssl_ciphers` and `ssl_ecdh_curve`",
+            "the server and this client have no TLS algorithm in common; check the server's `ssl_ciphers`, \
+             `ssl_ecdh_curve` and key type, and enable the `tls-aws-lc-rs` feature if the key is ECDSA P-521",
         ),
         _ => error.source().and_then(tls::advice),
     };
@@ -72,10 +70,14 @@ fn advice(error: &Error, cause: &str) -> String {
             .replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
             .replace("`Tls::client`", "`sslcert` or `Tls::client`"),
         None if cause == "server does not support TLS" => {
-            "the PostgreSQL server offers no TLS, but `sslmode`, `sslrootcert` or `.tls(…)` requires it; enable `ssl` on the server, or remove that setting".to_owned()
+            "the PostgreSQL server offers no TLS, but `sslmode`, `sslrootcert` or `.tls(…)` requires it; enable `ssl` \
+             on the server, or remove the client's TLS setting"
+                .to_owned()
         }
         None if cause == "server did not use channel binding" => {
-            "`channel_binding=require` needs TLS, and a role that logs in with SCRAM-SHA-256".to_owned()
+            "`channel_binding=require` needs both TLS and SCRAM-SHA-256 authentication; enable both on the server, or \
+             remove the parameter"
+                .to_owned()
         }
         None if is_tls_error(error) => "the TLS handshake with PostgreSQL failed".to_owned(),
         None => "the connection to PostgreSQL failed".to_owned(),
@@ -121,17 +123,20 @@ pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
 }
 
 pub(super) fn no_reply(applied: Applied) -> BackendError {
-    let reason = "PostgreSQL did not reply in time; check the network, and whether the server is hung, overloaded or waiting for a synchronous standby";
+    let reason = "PostgreSQL did not reply in time; check for a network problem, a hung or overloaded server, or a \
+                  stalled synchronous standby";
     BackendError::new(Transient, applied, reason)
 }
 
 pub(super) fn row_is_locked() -> BackendError {
     BackendError::transient(
-        "an open transaction has changed or locked a row of this lock or job in the schema `distributed_lock`; find it in `pg_stat_activity`, and end it",
+        "an open transaction is blocking this request by locking a row in the `distributed_lock` schema; find that \
+         transaction in `pg_stat_activity` and end it",
     )
 }
 
 pub(super) fn unreadable_reply() -> BackendError {
-    let reason = "a function of the schema `distributed_lock` gave an unexpected reply; reinstall the schema by running the SQL in `lock_runtime::postgres::SCHEMA`";
+    let reason = "a function in the `distributed_lock` schema returned an unexpected result; reinstall the schema by \
+                  running the SQL in `lock_runtime::postgres::SCHEMA`";
     BackendError::new(Permanent, Applied::Unknown, reason)
 }

@@ -107,7 +107,8 @@ impl Database {
         if self.is_due(&self.next_warning_minute) {
             tracing::warn!(
                 pid,
-                "a PostgreSQL session keeps an old snapshot, so VACUUM cannot remove the rows of released locks; end its transaction (see `pg_stat_activity`)"
+                "a PostgreSQL session holds an old snapshot, so VACUUM cannot remove the rows of released locks; find \
+                 the session in `pg_stat_activity` and end its transaction"
             );
         }
     }
@@ -137,11 +138,12 @@ impl PostgresBackend {
     ) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
-            let reason = "this option applies only to Redis; remove it; to wait for replicas, set `synchronous_standby_names` on the PostgreSQL server";
+            let reason = "this option applies only to Redis; remove it, and set `synchronous_standby_names` on the \
+                          PostgreSQL server instead";
             return Err(invalid_option("min_replicas", reason.to_owned()));
         }
         if settings.namespace.len() > MAX_NAMESPACE_BYTES {
-            let reason = format!("it is too long for PostgreSQL; use at most {MAX_NAMESPACE_BYTES} bytes");
+            let reason = format!("the namespace is too long for PostgreSQL; use at most {MAX_NAMESPACE_BYTES} bytes");
             return Err(invalid_option("namespace", reason));
         }
         let parse = |url| Endpoint::parse(url, settings);

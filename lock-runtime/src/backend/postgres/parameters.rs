@@ -16,7 +16,7 @@ use percent_encoding::percent_decode_str;
 use crate::backend::invalid;
 use crate::error::LockError;
 
-const EXAMPLE: &str = "write for example `postgres://user:password@host:5432/database?sslmode=verify-full`";
+const EXAMPLE: &str = "write the connection URL as `postgres://user:password@host:5432/database?sslmode=verify-full`";
 
 /// The parameters of libpq that this library knows, each with its environment variable.
 const KNOWN: &[(&str, Option<&str>)] = &[
@@ -72,30 +72,50 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Parameters whose feature this library lacks. Each entry has the name, the values that are
-/// accepted because they do not need the feature, and the advice to show for any other value.
+/// accepted because they do not need the feature, and the message to show for any other value.
 const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
-    ("gssencmode", &["disable", "prefer"], "write `disable`, and use TLS"),
-    ("load_balance_hosts", &["disable", "random"], "leave it out"),
-    ("min_protocol_version", &["3.0"], "write `3.0`"),
-    ("replication", &["", "0", "false", "no", "off"], "leave it out"),
+    (
+        "gssencmode",
+        &["disable", "prefer"],
+        "has an unsupported value; set it to `disable`, and use TLS for encryption",
+    ),
+    (
+        "load_balance_hosts",
+        &["disable", "random"],
+        "has an unsupported value; remove this setting",
+    ),
+    (
+        "min_protocol_version",
+        &["3.0"],
+        "has an unsupported value; set it to `3.0`",
+    ),
+    (
+        "replication",
+        &["", "0", "false", "no", "off"],
+        "is not supported; remove it",
+    ),
     (
         "require_auth",
         &[""],
-        "leave it out, and use `channel_binding=require` if you want to enforce SCRAM",
+        "is not supported; remove it (to enforce SCRAM, use `channel_binding=require`)",
     ),
-    ("requirepeer", &[""], "leave it out"),
-    ("sslcertmode", &["allow", "disable"], "write `allow` or `disable`"),
-    ("sslcrl", &[""], "leave it out"),
-    ("sslcrldir", &[""], "leave it out"),
+    ("requirepeer", &[""], "is not supported; remove it"),
+    (
+        "sslcertmode",
+        &["allow", "disable"],
+        "has an unsupported value; write `allow` or `disable`",
+    ),
+    ("sslcrl", &[""], "is not supported; remove it"),
+    ("sslcrldir", &[""], "is not supported; remove it"),
     (
         "sslpassword",
         &[""],
-        "leave it out, and decrypt the key with `openssl pkey -in client.key`",
+        "is not supported; remove it, and decrypt the private key with `openssl pkey -in client.key -out plain.key`",
     ),
     (
         "target_session_attrs",
         &["any", "prefer-standby", "primary", "read-write"],
-        "locks need the primary, so write `read-write`",
+        "has an unsupported value; set it to `read-write`, because locks need the primary server",
     ),
 ];
 
@@ -155,7 +175,7 @@ impl Parameters {
         parameters.resolve_aliases()?;
         for (name, harmless, advice) in UNSUPPORTED {
             if parameters.raw(name).is_some_and(|value| !harmless.contains(&value)) {
-                return Err(parameters.invalid(name, &format!("has a value that is not supported; {advice}")));
+                return Err(parameters.invalid(name, advice));
             }
         }
         parameters.reject_misplaced_passwords()?;
@@ -245,7 +265,8 @@ impl Parameters {
             return Err(invalid(
                 if source == Source::Url { "query" } else { "service file" },
                 format!(
-                    "the parameter {shown} is unknown, and is not ignored because it looks like a security setting; fix its spelling or remove it; the supported settings include `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` and `password`"
+                    "{shown} looks like a misspelled or unsupported security setting; correct or remove it (supported \
+                     settings include `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` and `password`)"
                 ),
             ));
         } else {
@@ -303,9 +324,9 @@ impl Parameters {
             let has_bare_login =
                 matches!(name, "host" | "dbname") && value.split(',').any(|entry| has_login(entry, ":"));
             let problem = if value.contains("password=") {
-                "contains the text `password=`, probably because a separator is wrong"
+                "contains `password=`, probably because a separator such as `?` or `&` is missing or mistyped"
             } else if has_login(&value, "://") || has_bare_login {
-                "looks like a whole URL with a password, but must contain only this parameter's value"
+                "must not contain a whole URL or `user:password@`"
             } else {
                 continue;
             };
@@ -318,7 +339,7 @@ impl Parameters {
     fn read_url(&mut self, url: &str) -> Result<(), LockError> {
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         if !matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql") {
-            return Err(invalid("scheme", format!("it is not `postgres://`; {EXAMPLE}")));
+            return Err(invalid("scheme", format!("expected `postgres://`; {EXAMPLE}")));
         }
         let login = rest.split_once('@').filter(|(login, _)| !login.contains('/'));
         let (login, rest) = login.unwrap_or(("", rest));
@@ -357,14 +378,15 @@ impl Parameters {
             let Some((name, value)) = pair.split_once('=').filter(|(_, value)| !value.contains('=')) else {
                 return Err(invalid(
                     "query",
-                    "each parameter needs exactly one `=`; write `?name=value&name=value`, and in a value `%3D` for `=` and `%26` for `&`",
+                    "each parameter needs exactly one `=`, as in `?name=value&name=value`; inside a value, write \
+                     `%3D` for `=` and `%26` for `&`",
                 ));
             };
             let name = decode("query", name)?;
             // Do not print a name that follows a password: if the password contains an unescaped
             // `&`, this "name" is the rest of the password.
             let shown = match &preceding_secret {
-                Some(secret) => format!("after {secret}"),
+                Some(secret) => format!("the parameter after {secret}"),
                 None => quote(&name),
             };
             self.add((&name, decode("query", value)?), &shown, Source::Url)?;
@@ -421,7 +443,8 @@ impl Parameters {
         }
         Err(self.invalid(
             "service",
-            "names a service that was not found in any readable service file; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` or `PGSYSCONFDIR`",
+            "matches no section in any readable service file; define the service in `~/.pg_service.conf`, or set \
+             `PGSERVICEFILE` or `PGSYSCONFDIR`",
         ))
     }
 }
@@ -465,7 +488,7 @@ fn quote(name: &str) -> String {
     if name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.[]".contains(c)) {
         format!("`{name}`")
     } else {
-        "with an unusual name".to_owned()
+        "a parameter with special characters in its name".to_owned()
     }
 }
 
@@ -477,7 +500,7 @@ fn split_port(server: &str) -> Result<(&str, &str), LockError> {
     let without_port = || Some((bracketed.strip_suffix(']')?, ""));
     let parts = bracketed.split_once("]:").or_else(without_port);
     let parts = parts.filter(|(address, _)| !address.is_empty());
-    let problem = "the IPv6 address in brackets is malformed; write it as in `[::1]:5432`";
+    let problem = "the IPv6 address in brackets is malformed; use the form `[::1]:5432`";
     parts.ok_or_else(|| invalid("host", problem))
 }
 
@@ -487,7 +510,7 @@ fn decode(part: &'static str, text: &str) -> Result<String, LockError> {
         Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => Ok(decoded.into_owned()),
         _ => Err(invalid(
             part,
-            "a `%` escape is malformed, is not UTF-8, or encodes NUL; write `%25` for a literal `%`",
+            "invalid percent-encoding (malformed, not UTF-8, or `%00`); write `%25` for a literal `%`",
         )),
     }
 }

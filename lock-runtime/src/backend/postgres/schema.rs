@@ -36,7 +36,8 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
         [oldest_client, version] if oldest_client > VERSION => Err(BackendError::permanent(format!(
-            "the schema `distributed_lock` has version {version}, which no longer supports this client (version {VERSION}); update lock-runtime"
+            "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
+             {VERSION}); update lock-runtime"
         ))),
         [_, version] => Ok(version >= VERSION),
         _ => Ok(false),
@@ -83,7 +84,9 @@ pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     let mut failure = classify(error);
     if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
         failure.reason = format!(
-            "{NOT_INSTALLED}, and this database role cannot create it ({refusal}); as the owner of the database, run the SQL that `distributed-lock schema` prints (`lock_runtime::postgres::SCHEMA`), then the GRANT statements in `lock_runtime::guide::postgres`"
+            "{NOT_INSTALLED}, and this database role cannot install it ({refusal}); as the database owner, run the \
+             SQL printed by `distributed-lock schema` (also in `lock_runtime::postgres::SCHEMA`), then run the GRANT \
+             statements in `lock_runtime::guide::postgres`"
         );
     }
     Err(failure)

@@ -67,7 +67,11 @@ impl<'a> TlsSettings<'a> {
         ];
         let negotiation = parameters.choice("sslnegotiation", &negotiations)?.unwrap_or_default();
         if negotiation == SslNegotiation::Direct && mode < Mode::Require {
-            return Err(parameters.invalid("sslnegotiation", "is `direct`, which requires TLS, but `sslmode` allows connections without TLS; set `sslmode=verify-full`"));
+            return Err(parameters.invalid(
+                "sslnegotiation",
+                "is `direct`, which requires TLS, but `sslmode` allows connections without TLS; set \
+                 `sslmode=verify-full`",
+            ));
         }
         Ok(Self {
             parameters,
@@ -91,7 +95,8 @@ impl<'a> TlsSettings<'a> {
         };
         if source > parameters.source("host").max(Some(Source::Environment)) {
             let problem = format!(
-                "selects a Unix socket, which has no TLS, but `{setting}` requires TLS; write a host name in the URL, or `?host=DIRECTORY` to use the socket without TLS"
+                "selects a Unix socket, but `{setting}` requires TLS over TCP; put a host name in the URL, or add \
+                 the URL parameter `host=SOCKET_DIRECTORY` to use the socket without TLS"
             );
             return Err(parameters.invalid("host", &problem));
         }
@@ -123,7 +128,7 @@ impl SharedEncryption {
         let Some(provider) = provider else {
             let problem = format!("requires TLS, but {NO_PROVIDER}");
             return match builder {
-                Some(_) => Err(LockError::invalid_option(None, "tls", format!("it {problem}"))),
+                Some(_) => Err(LockError::invalid_option(None, "tls", format!("this option {problem}"))),
                 _ if is_verified_by_root(parameters) => Err(parameters.invalid("sslrootcert", &problem)),
                 _ if mode >= Mode::Require => Err(parameters.invalid("sslmode", &problem)),
                 _ if settings.channel_binding == ChannelBinding::Require => {
@@ -145,19 +150,21 @@ impl SharedEncryption {
             // host name too, although `verify-ca` does not ask for it.
             (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
             (Mode::VerifyCa, None) => {
-                let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the system's certificate authorities";
+                let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write \
+                     `verify-full` to trust the system's certificate authorities";
                 return Err(parameters.invalid("sslmode", problem));
             }
             (_, None) => Verify::Nothing,
         };
         if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
-            let problem = "defaults to `~/.postgresql/root.crl`, which exists, but this library cannot check certificate revocation lists; move or rename that file to connect without the check";
+            let problem = "(certificate revocation list) is not supported, but its default file \
+                 `~/.postgresql/root.crl` exists; to connect without a revocation check, move or rename the file";
             return Err(parameters.invalid("sslcrl", problem));
         }
         let config = SharedConfig::new(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
             LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
                 "query",
-                format!("check `sslrootcert`, `sslcert` and `sslkey`: {reason}"),
+                format!("{reason} (see the parameters `sslrootcert`, `sslcert` and `sslkey`)"),
             ),
             error => error,
         })?;
@@ -309,7 +316,7 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
     if versions.is_empty() {
         return Err(parameters.invalid(
             "ssl_max_protocol_version",
-            "is below TLS 1.2 or below `ssl_min_protocol_version`; write `TLSv1.3`",
+            "is lower than the minimum TLS version (1.2, or `ssl_min_protocol_version` if higher); set it to `TLSv1.3`",
         ));
     }
     Ok(versions)
@@ -348,12 +355,13 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
         };
     };
     let key = read(parameters, "sslkey", "postgresql.key")?;
-    let key =
-        key.ok_or_else(|| parameters.invalid("sslcert", "has no private key to go with it; add `sslkey=FILE`"))?;
+    let problem = "(by default `~/.postgresql/postgresql.crt`) needs a private key; add `sslkey=FILE`";
+    let key = key.ok_or_else(|| parameters.invalid("sslcert", problem))?;
     if let Some(path) = path(parameters, "sslkey", "postgresql.key").filter(|path| is_accessible(path, 0o007)) {
         tracing::warn!(
             path = %path.display(),
-            "every user of this machine can access the private key for PostgreSQL; run `chmod 600` on it"
+            "the PostgreSQL client's private key is accessible to every user of this machine; run `chmod 600` on \
+             the file"
         );
     }
     Ok(Some((certificate, key)))

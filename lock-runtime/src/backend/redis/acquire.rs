@@ -144,7 +144,10 @@ impl RedisBackend {
                 }
                 return reply::acquired(&reply, request.fences())?.ok_or_else(|| reply::unexpected(&reply));
             }
-            Ok(None) => BackendError::transient("the lock's slot is migrating to another cluster node; retry later"),
+            Ok(None) => BackendError::transient(
+                "the lock's hash slot is migrating to another Redis Cluster node; \
+                 retry later",
+            ),
             Err(failure) if is_forbidden(&failure) => failure,
             Err(failure) => return Err(failure),
         };
@@ -168,7 +171,8 @@ impl RedisBackend {
     fn warn_of_wait_queue(&self) {
         if !self.0.has_warned_of_wait_queue.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "waiters cannot use the wait queue, so they are slower and are served in no order; allow the Redis user TIME, EXISTS, ZADD, ZREM and ZRANGE, and check that the server has free memory"
+                "cannot use the wait queue, so waiting callers get locks more slowly and out of order; grant the \
+                 Redis user the commands TIME, EXISTS, ZADD, ZREM and ZRANGE, and check that the server has free memory"
             );
         }
     }

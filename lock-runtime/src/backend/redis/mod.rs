@@ -312,7 +312,7 @@ impl Backend for RedisBackend {
             for renewed in self.renew_batch(&claims, &deadline).await {
                 if renewed? != Renewed::Extended {
                     return Err(BackendError::transient(
-                        "the server lost one of this call's locks before the call had acquired all of them; try again",
+                        "one lock was lost while the call was still acquiring its other locks; try again",
                     ));
                 }
             }
@@ -384,7 +384,7 @@ impl Subscription for WatchedRelease {
                 Ok(is_held) => self.was_free = !is_held,
                 Err(failure) => tracing::debug!(
                     reason = failure.reason,
-                    "could not ask Redis to announce the release of a lock; the release may be noticed late"
+                    "could not request a release notification from Redis; the waiter may notice the lock's release late"
                 ),
             }
         })

@@ -136,14 +136,15 @@ impl HealthChecked {
             Err(failure) => tracing::info!(
                 server,
                 reason = failure.reason,
-                "the server's version, role and maxmemory-policy could not be checked: either the Redis user lacks permission for INFO, or the reply timed out"
+                "INFO failed, so the server's version, role and maxmemory-policy were not checked; make sure that the \
+                 Redis user is allowed to run INFO"
             ),
         }
         match clock {
             Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => tracing::warn!(
                 server,
                 difference_ms = millis(difference),
-                "the clocks of the Redis server and of this machine differ; synchronize them (NTP)"
+                "the Redis server's clock differs from this machine's clock; synchronize both with NTP"
             ),
             Ok(_) => {}
             // The server closed the connection instead of replying to TIME. It may have rejected
@@ -213,7 +214,8 @@ async fn check_scripts_reach_all_keys(
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
-                "the proxy at {server} spreads keys over several servers but runs each script on only one of them, so two callers could hold the same lock; connect directly to a Redis server, make the proxy route all keys of the namespace to the same server, or use redis+cluster://"
+                "the proxy at {server} spreads keys over several servers, so two callers could hold the same lock; \
+                 connect directly to Redis, route the whole namespace to one server, or use `redis+cluster://`"
             )))
         }
         _ => Ok(()),
@@ -230,7 +232,8 @@ fn is_closed(failure: &BackendError) -> bool {
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
-            "the server at {server} closed the connection when it received INFO or TIME; it may be twemproxy, which does not support the commands that locks need; if so, connect directly to the Redis server"
+            "the server at {server} closed the connection after an INFO or TIME command; if the server is twemproxy \
+             (not supported), connect directly to Redis"
         ),
         ..failure
     }
@@ -286,7 +289,8 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // The error is transient, because the replica may become the master.
         return Err(BackendError::transient(format!(
-            "the Redis server at {server} is a replica; connect to the master, or list the sentinels in the URL: redis+sentinel://host:port,host:port/service"
+            "the Redis server at {server} is a replica; connect to the master, or use a Sentinel URL such as \
+             `redis+sentinel://host:port,host:port/service`"
         )));
     }
     match info.get("maxmemory_policy") {
@@ -296,11 +300,12 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
         Some(policy) => tracing::warn!(
             server,
             policy,
-            "the Redis server evicts keys when its memory is full, and then locks, results of `once` and queued jobs are lost; set `maxmemory-policy noeviction`"
+            "the Redis server evicts keys when its memory is full, which can delete locks, `once` results and queued \
+             jobs; set `maxmemory-policy noeviction`"
         ),
         None => tracing::info!(
             server,
-            "the server does not report its maxmemory-policy; it should be `noeviction`"
+            "the server does not report its maxmemory-policy; make sure that the policy is `noeviction`"
         ),
     }
     Ok(())

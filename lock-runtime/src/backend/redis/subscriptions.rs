@@ -323,7 +323,8 @@ async fn update_subscriptions(
             if error.code() == Some("NOPERM") && !subscriptions.has_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     reason,
-                    "the Redis user may not subscribe, so waiters and workers poll and are slower; allow SUBSCRIBE on the channels of the namespace"
+                    "the Redis user lacks permission to subscribe, so waiters and workers fall back to slower polling; \
+                     allow SUBSCRIBE on the namespace's channels"
                 );
             }
             log_disconnected(&reason);

@@ -70,8 +70,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let after = AfterRun::settled(JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
-            error: "the job was postponed: it may have crashed a worker earlier (its job lease expired), and this \
-                    worker is already running another job that may have crashed one"
+            error: "the job was postponed because it may have crashed a worker earlier; each worker runs only one \
+                such job at a time"
                 .to_owned(),
         });
         return finish(&context, &lease, &job, None, after).await;
@@ -90,7 +90,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     let work = async {
         let Some(function) = context.functions.get(&payload.function) else {
             let reason = format!(
-                "this worker has no function `{}` with `on_conflict = \"queue\"`; run a worker that has it, or, if the function was renamed, write `formerly = \"{0}\"` in its attribute",
+                "this worker has no function `{}` with `on_conflict = \"queue\"`; deploy a worker that includes the \
+                 function. If you renamed the function, add `formerly = \"{0}\"` to its attribute",
                 payload.function
             );
             context.report_unsupported(&payload.function, &reason);
@@ -206,10 +207,12 @@ impl AfterRun {
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is not a failure of the job.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
-            Some(RunReport::Lost(reason)) => {
-                Self::again(FailureReason::Exhausted, job, &format!("the lease was lost: {reason}"))
-            }
-            None => Self::again(FailureReason::Failed, job, "the function did not return"),
+            Some(RunReport::Lost(reason)) => Self::again(
+                FailureReason::Exhausted,
+                job,
+                &format!("the lease on the job's lock was lost ({reason})"),
+            ),
+            None => Self::again(FailureReason::Failed, job, "the job's function ended without a result"),
         }
     }
 

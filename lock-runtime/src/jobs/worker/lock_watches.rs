@@ -79,7 +79,8 @@ impl WatchedLock {
             if failure.kind != BackendErrorKind::Transient {
                 tracing::debug!(
                     reason = failure.reason,
-                    "could not watch a lock for its release; its jobs will be retried at their scheduled time instead of as soon as it is free"
+                    "could not watch a lock for its release; waiting jobs will be retried on schedule, not as soon as \
+                     the lock is free"
                 );
                 return;
             }

@@ -48,7 +48,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// locks.worker().state(database).concurrency(8).run_until(stopped).await
 /// # }
 /// ```
-#[must_use = "a worker does nothing before `run_until`"]
+#[must_use = "a worker does nothing until you call `run_until`"]
 pub struct Worker {
     manager: LockManager,
     state: WorkerState,
@@ -198,11 +198,11 @@ impl Worker {
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
         if self.concurrency == 0 {
-            return invalid("`concurrency` is 0, so no job would ever run; write at least 1".to_owned());
+            return invalid("`concurrency` is 0, so no job would ever run; set it to at least 1".to_owned());
         }
         if self.lease < MIN_JOB_LEASE || self.lease > MAX_DURATION {
             return invalid(format!(
-                "`job_ttl` is {:?}, which is out of bounds; write at least {MIN_JOB_LEASE:?} and at most 100 years",
+                "`job_ttl` is {:?}, but must be between {MIN_JOB_LEASE:?} and 100 years",
                 self.lease
             ));
         }

@@ -112,16 +112,17 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     if timeout(worker.grace, grace).await.is_err() {
         tracing::warn!(
             jobs = running.len(),
-            "the worker's grace period has expired; the running bodies are dropped, and their jobs will run again"
+            "the worker's shutdown grace period has expired; jobs that are still running are cancelled and may run \
+             again"
         );
         if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
             tracing::warn!(
-                "a body blocks its thread and cannot be dropped; its job runs again when its `job_ttl` has expired"
+                "a job is blocking its thread and cannot be cancelled; the job may run again after `job_ttl` expires"
             );
         }
     }
     if timeout(LAST_REQUEST_TIMEOUT, leases.wait_settled()).await.is_err() {
-        tracing::warn!("the results of some jobs could not be stored in time; these jobs will run again");
+        tracing::warn!("the worker stopped before it could save the outcome of some jobs; those jobs may run again");
     }
 }
 

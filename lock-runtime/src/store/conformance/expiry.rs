@@ -22,7 +22,8 @@ pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict
     let (expired, _) = first.acquire(key, SHORT_TTL).await?;
     let (token, _) = subject.take_over(key, SHORT_TTL).await?;
     let reply = first.release(key, &expired).await?;
-    expect(reply, Ownership::Taken, "`release` after a takeover")?;
+    let call = "after a takeover, the previous holder's `release`";
+    expect(reply, Ownership::Taken, call)?;
     second.release_held(key, &token).await
 }
 
@@ -98,8 +99,10 @@ async fn ensure_outlasts(subject: &Subject<impl LockStore>, token: &str, ttl: Du
     let (next, _) = subject.take_over(&timer, ttl).await?;
     second.release_held(&timer, &next).await?;
     sleep(SHORT_TTL).await;
-    let message =
-        format!("after {method} with a ttl of {LONG_TTL:?}, a lock expired as early as one with a ttl of {ttl:?}");
+    let message = format!(
+        "{method} set a ttl of {LONG_TTL:?}, but the lock expired as if the ttl were {ttl:?}; the store must \
+            use the requested ttl"
+    );
     second.ensure_refused(key, &message).await?;
     first.release_held(key, token).await
 }
@@ -131,8 +134,8 @@ pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>
     }
     expect(reply, Ownership::Held, "`renew` by the holder")?;
     let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) =
-        taken.map_err(|reason| format!("after `renew` with a shorter ttl, which `hold_at_least` needs, {reason}"))?;
+    let (token, _) = taken
+        .map_err(|reason| format!("`renew` must be able to shorten the ttl (for `hold_at_least`), but {reason}"))?;
     second.release_held(key, &token).await
 }
 
@@ -141,7 +144,8 @@ pub(super) async fn other_tokens_do_not_change_the_expiry(subject: &Subject<impl
     first.acquire(key, SHORT_TTL).await?;
     second.renew(key, &new_token(), LONG_TTL).await?;
     let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) = taken.map_err(|reason| format!("after `renew` and `try_acquire` with other tokens, {reason}"))?;
+    let (token, _) = taken
+        .map_err(|reason| format!("a non-holder's `renew` or `try_acquire` must not extend the lock, but {reason}"))?;
     second.release_held(key, &token).await
 }
 
@@ -170,9 +174,9 @@ async fn ensure_held_for(
     let (token, _) = subject.take_over(key, ttl).await?;
     let held = sent.elapsed();
     let message = format!(
-        "another token got the lock {} ms after {method} with a ttl of {} ms; round the expiry up, never down",
-        held.as_millis(),
-        ttl.as_millis()
+        "{method} set a ttl of {} ms, but the lock expired after only {} ms; round the expiry up, never down",
+        ttl.as_millis(),
+        held.as_millis()
     );
     ensure(held + CLOCK_TOLERANCE >= ttl, &message)?;
     subject.second.release_held(key, &token).await

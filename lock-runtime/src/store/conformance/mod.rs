@@ -177,7 +177,7 @@ async fn violations_of(
         let reason = match task.await {
             Ok(Ok(Ok(()))) => continue,
             Ok(Ok(Err(reason))) => reason,
-            Ok(Err(_)) => format!("the check has not finished after {RULE_TIMEOUT:?}; the store is too slow"),
+            Ok(Err(_)) => format!("the check did not finish within {RULE_TIMEOUT:?}; the store is too slow"),
             Err(error) => error.to_string(),
         };
         violations.push((rule, reason));

@@ -84,7 +84,7 @@ pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl L
         let (client, key) = (subject.client(round / 2), format!("{}-{suffix}", subject.key));
         let (token, fence) = client.acquire(&key, LONG_TTL).await?;
         if let Some(earlier) = last.replace(fence) {
-            let after = "an earlier grant, although `orders_fences_across_keys` is true";
+            let after = "a release; with `orders_fences_across_keys`, all keys must share one increasing sequence";
             ensure_larger(earlier, fence, after)?;
         }
         client.release_held(&key, &token).await?;

@@ -9,8 +9,10 @@ const MAX_FENCE: u64 = (1 << 53) - 1;
 pub(super) async fn a_held_lock_is_refused(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
-    first.ensure_refused(key, "a second token got a held lock").await?;
-    let message = "a second client got a held lock; all clients must use the same store";
+    first
+        .ensure_refused(key, "`try_acquire` succeeded for a lock that another token holds")
+        .await?;
+    let message = "a second client acquired a lock that the first client holds; all clients must use the same store";
     second.ensure_refused(key, message).await?;
     first.release_held(key, &token).await
 }
@@ -21,7 +23,7 @@ pub(super) async fn acquire_is_atomic(subject: &Subject<impl LockStore>) -> Verd
     for round in 0..20 {
         let key = format!("{}-{}", subject.key, round / 2);
         let grant = subject.race(&key).await?;
-        let (token, _) = grant.ok_or("all concurrent calls of `try_acquire` were refused a free lock")?;
+        let (token, _) = grant.ok_or("the lock was free, but all concurrent `try_acquire` calls returned `None`")?;
         subject.first.release_held(&key, &token).await?;
     }
     Ok(())
@@ -31,8 +33,9 @@ pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -
     let Subject { first, second, key, .. } = subject;
     let (token, fence) = first.acquire(key, LONG_TTL).await?;
     let repeated = first.try_acquire(key, &token, LONG_TTL).await?;
-    let repeated = repeated
-        .ok_or("`try_acquire` refused the token that holds the lock; a repeated call with that token must succeed")?;
+    let repeated = repeated.ok_or(
+        "`try_acquire` returned `None` for the holder's own token; a repeated call by the holder must succeed",
+    )?;
     let message = "a repeated `try_acquire` returned a smaller fencing token";
     ensure(repeated >= fence, message)?;
     let message = "a repeated `try_acquire` freed the lock";
@@ -40,7 +43,10 @@ pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -
     first.release_held(key, &token).await?;
     let token = new_token();
     let next = second.try_acquire(key, &token, LONG_TTL).await?;
-    let next = next.ok_or("one `release` did not free a lock that was acquired twice with one token")?;
+    let next = next.ok_or(
+        "the lock was still held after two `try_acquire` calls with the same token and one \
+        `release`; a single `release` must free the lock",
+    )?;
     ensure_larger(repeated, next, "a repeated `try_acquire` and a release")?;
     second.release_held(key, &token).await
 }
@@ -56,14 +62,15 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
         // Use one token for all keys, as a call with several keys does.
         let token = held.first().map_or_else(new_token, |(_, token)| String::clone(token));
         let key = format!("{}{suffix}", subject.key);
-        let name = format!("the key that ends in {:?}", suffix.get(..8).unwrap_or(suffix));
+        let name = format!("the key that ends in {:?}", &suffix[suffix.len().saturating_sub(8)..]);
         let (other, _) = subject.second.acquire(&key, LONG_TTL).await.map_err(|reason| {
-            format!("while similar keys were held, {name} could not be acquired: {reason}; compare keys byte by byte")
+            format!("{reason} ({name}); the store must compare keys byte by byte, so that similar keys do not collide")
         })?;
         subject.second.release_held(&key, &other).await?;
         let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
         let message = format!(
-            "`try_acquire` refused {name} to a token that already holds another key; one token must be able to hold several keys"
+            "`try_acquire` returned `None` for {name} when the token already held another key; one token must be able \
+             to hold several keys"
         );
         ensure(fence.is_some(), &message)?;
         held.push((key, token));
@@ -93,9 +100,9 @@ pub(super) async fn release_checks_the_token(subject: &Subject<impl LockStore>) 
     let (token, _) = second.acquire(key, LONG_TTL).await?;
     for (client, other) in [(first, former), (second, new_token())] {
         let reply = client.release(key, &other).await?;
-        let message = "`release` with another token freed the lock";
+        let message = "`release` by a non-holder freed the lock";
         first.ensure_refused(key, message).await?;
-        expect(reply, Ownership::Taken, "`release` with another token")?;
+        expect(reply, Ownership::Taken, "`release` by a non-holder")?;
     }
     second.release_held(key, &token).await
 }
@@ -106,7 +113,7 @@ pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) ->
     let (token, _) = subject.take_over(key, SHORT_TTL).await?;
     for (client, other) in [(first, former), (second, new_token())] {
         let reply = client.renew(key, &other, LONG_TTL).await?;
-        expect(reply, Ownership::Taken, "`renew` with another token")?;
+        expect(reply, Ownership::Taken, "`renew` by a non-holder")?;
     }
     // Renew twice in a row: some databases report no change if an update writes the same value.
     for _ in 0..2 {
@@ -124,11 +131,14 @@ pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl
     for round in 0..10 {
         let token = new_token();
         let fence = second.try_acquire(key, &token, LONG_TTL).await?;
-        ensure(fence.is_some(), "after a `renew`, a released lock was held again")?;
+        ensure(
+            fence.is_some(),
+            "`renew` acquired a free lock; it must only extend a held lock",
+        )?;
         let (renew, release) = (second.renew(key, &token, LONG_TTL), second.release_held(key, &token));
         if round == 0 || round == 9 {
             release.await?;
-            expect(renew.await?, Ownership::Missing, "`renew` after the release")?;
+            expect(renew.await?, Ownership::Missing, "`renew` of a released lock")?;
         } else if round % 2 == 0 {
             tokio::try_join!(renew, release)?;
         } else {
@@ -152,7 +162,7 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
     let (_, expired) = first.acquire(key, SHORT_TTL).await?;
     let (token, fence) = subject.take_over(key, SHORT_TTL).await?;
     ensure_larger(expired, fence, "an expiry")?;
-    let message = format!("the fencing token {fence} is not below 2^53, so JSON and Lua would round it");
+    let message = format!("the fencing token {fence} is too large for JSON and Lua; it must be below 2^53");
     ensure(fence.get() <= MAX_FENCE, &message)?;
     second.release_held(key, &token).await
 }
@@ -160,6 +170,6 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
 /// Checks that connecting a second client has not removed the lock that `token` holds.
 pub(super) async fn a_lock_survives_a_new_client(subject: &Subject<impl LockStore>, token: &str) -> Verdict {
     let reply = subject.first.release(&subject.key, token).await?;
-    let call = "after another client had connected, `release` by the holder";
+    let call = "after a second client connected, the holder's `release`";
     expect(reply, Ownership::Held, call)
 }

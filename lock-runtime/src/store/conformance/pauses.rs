@@ -74,8 +74,8 @@ async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, late: Late
 }
 
 async fn ensure_held(subject: &Subject<impl LockStore>, held: Vec<(String, String)>) -> Verdict {
-    let message =
-        "a slow call of the former holder ended the next holder's lock; check the token and write in one atomic step";
+    let message = "a delayed call by the previous holder freed or overwrote the new holder's lock; make the token \
+        check and the write one atomic operation";
     for (key, token) in held {
         subject.first.ensure_refused(&key, message).await?;
         ensure(subject.second.release(&key, &token).await? == Ownership::Held, message)?;
@@ -103,7 +103,8 @@ pub(super) async fn a_late_renew_does_not_undo_a_later_one(subject: &Subject<imp
         for margin in [DELAY / 2, DELAY / 4, DELAY / 16] {
             sleep_until(sent + ttl - margin).await;
             let is_taken = matches!(second.try_acquire(&key, &new_token(), ttl).await, Ok(Some(_)));
-            let message = "a slow `renew` made the lock expire sooner than its retry had promised; count the ttl from the write, or write only if the record is unchanged";
+            let message = "a delayed `renew` overwrote a later `renew` and shortened the lock; compute the expiry at \
+                the time of the write, or use compare-and-swap";
             ensure(!is_taken || sent.elapsed() + CLOCK_TOLERANCE >= ttl, message)?;
         }
         Ok(())

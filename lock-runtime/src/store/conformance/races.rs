@@ -60,10 +60,11 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
         )?;
         if grants.iter().any(Option::is_some) {
             sleep(Duration::from_millis(5)).await;
-            let message = "a request of the former holder ended the next holder's lock; check the token and write in one atomic step";
+            let message = "a late call by the previous holder freed the new holder's lock; make the token check and \
+                the write one atomic operation";
             first.ensure_refused(key, message).await?;
             let reply = second.release(key, &token).await?;
-            expect(reply, Ownership::Held, "`release` by the next holder")?;
+            expect(reply, Ownership::Held, "`release` by the new holder")?;
         }
     }
     Ok(())
@@ -77,7 +78,7 @@ pub(super) async fn fencing_tokens_follow_the_order_of_holders(subject: &Subject
             let (token, sent) = (new_token(), Instant::now());
             if let Some(fence) = client.try_acquire(key, &token, LONG_TTL).await? {
                 let earlier = last.lock().replace(fence);
-                let after = "a release, while several calls competed";
+                let after = "a release under contention";
                 earlier.map_or(Ok(()), |earlier| ensure_larger(earlier, fence, after))?;
                 client.release_held(key, &token).await?;
             }
@@ -87,6 +88,6 @@ pub(super) async fn fencing_tokens_follow_the_order_of_holders(subject: &Subject
     };
     try_join_all((0..RACERS).map(contend)).await?;
     let is_granted = last.lock().is_some();
-    let message = "all concurrent calls of `try_acquire` were refused a free lock";
+    let message = "the lock was free, but all concurrent `try_acquire` calls returned `None`";
     ensure(is_granted, message)
 }

@@ -73,7 +73,8 @@ impl<S: LockStore> Subject<S> {
         match grants.len() {
             0 | 1 => Ok(grants.pop()),
             count => Err(format!(
-                "{count} of {RACERS} concurrent calls of `try_acquire` got the same lock; check and write in one atomic step"
+                "{count} of {RACERS} concurrent `try_acquire` calls acquired the same lock; make the check and the \
+                 write one atomic operation"
             )),
         }
     }
@@ -144,7 +145,7 @@ impl<S: LockStore> Client<S> {
 pub(super) async fn request<T>(method: &str, request: impl Future<Output = Result<T, StoreError>>) -> Verdict<T> {
     match timeout(REQUEST_TIMEOUT, request).await {
         Ok(reply) => reply.map_err(|error| format!("`{method}` failed: {}", crate::error::with_sources(&error))),
-        Err(_) => Err(format!("`{method}` has not returned after {REQUEST_TIMEOUT:?}")),
+        Err(_) => Err(format!("`{method}` did not return within {REQUEST_TIMEOUT:?}")),
     }
 }
 
@@ -166,6 +167,6 @@ pub(super) fn expect(found: Ownership, expected: Ownership, call: &str) -> Verdi
 /// Checks that the fencing token grew. `after` names the event between the grants, such as "a
 /// release".
 pub(super) fn ensure_larger(earlier: Fence, later: Fence, after: &str) -> Verdict {
-    let message = format!("the fencing token {later} is not larger than the previous one ({earlier}) after {after}");
+    let message = format!("the fencing token must increase, but went from {earlier} to {later} after {after}");
     ensure(later > earlier, &message)
 }

@@ -21,7 +21,8 @@ use crate::backend::net::stream::Stream;
 use crate::error::LockError;
 
 /// The error text for when TLS is required but [`crypto_provider`] returns `None`.
-pub(crate) const NO_PROVIDER: &str = "this application has no crypto provider for rustls; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`, or call `CryptoProvider::install_default` before connecting";
+pub(crate) const NO_PROVIDER: &str = "rustls has no crypto provider; enable the `tls-ring` or `tls-aws-lc-rs` feature \
+                                      of `lock-runtime`, or call `CryptoProvider::install_default` before connecting";
 
 #[derive(Clone)]
 pub(crate) struct TlsClient(TlsConnector);
@@ -56,9 +57,12 @@ impl TlsClient {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let (chain, key) = parse_identity(certificate, key)?;
-                config
-                    .with_client_auth_cert(chain, key)
-                    .map_err(|error| invalid(format!("the client's certificate and private key cannot be used ({error}); check that they belong together")))?
+                config.with_client_auth_cert(chain, key).map_err(|error| {
+                    invalid(format!(
+                        "cannot use the client certificate and private key ({error}); \
+                        check that the key matches the certificate"
+                    ))
+                })?
             }
         };
         Ok(Self(Arc::new(config).into()))
@@ -71,7 +75,9 @@ impl TlsClient {
     /// Returns the rustls error. [`advice`] explains how to fix it.
     pub(crate) async fn connect(&self, host: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            io::Error::other("TLS requires a valid DNS name or IP address, and this host name is neither; in the URL, use a name from the server's certificate")
+            io::Error::other(
+                "the host is not a valid DNS name or IP address; use a host name from the server's certificate",
+            )
         })?;
         Ok(Box::new(self.0.connect(name, stream).await?))
     }
@@ -84,16 +90,19 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     Some(match inner.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => certificate_advice(error),
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            "TLS: the server refused the handshake; if its key is ECDSA P-521, use the feature `tls-aws-lc-rs`; if it requires a client certificate, pass one that it trusts to `Tls::client`"
+            "the server refused the TLS handshake; pass a client certificate to `Tls::client` if the server requires \
+             one, or enable the `tls-aws-lc-rs` feature if the server's key is ECDSA P-521"
         }
         Error::InvalidMessage(_) => {
             "the server does not speak TLS on this port; begin the URL with `redis` instead of `rediss`"
         }
         Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion) => {
-            "TLS: the server and this client have no protocol version or cipher suite in common; check that the server allows TLS 1.2 or 1.3"
+            "the server and this client have no TLS version or cipher suite in common; check that the server allows \
+             TLS 1.2 or 1.3"
         }
         Error::AlertReceived(_) => {
-            "TLS: the server refused this client; if it requires a client certificate, pass one that it trusts to `Tls::client`"
+            "the server refused the TLS connection; if the server requires a client certificate, pass a trusted \
+             certificate to `Tls::client`"
         }
         _ => return None,
     })
@@ -102,32 +111,38 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
 fn certificate_advice(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "TLS: the server's certificate is not for this host name; in the URL, use a host name that the certificate lists, or reissue the certificate for this name"
+            "the server's TLS certificate is not for this host name; change the URL to a host name listed in the \
+             certificate, or reissue the certificate"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "TLS: the server's certificate has expired; renew it, or correct this machine's clock if it is wrong"
+            "the server's TLS certificate has expired; renew it, or check this machine's clock"
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "TLS: the server's certificate is not valid yet; check this machine's clock"
+            "the server's TLS certificate is not valid yet; check this machine's clock"
         }
         // `BadSignature` can also mean an untrusted issuer: the client trusts an authority with the
         // issuer's name but a different key, for example an old version of that authority.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "TLS: the server's certificate is not trusted; pass its certificate authority to `Tls::ca`, or the certificate itself if it is self-signed"
+            "the server's TLS certificate is not trusted; pass the CA certificate (or the server's certificate, if \
+             self-signed) to `Tls::ca`"
         }
         // Matched by its text, because the error type belongs to webpki, which is not a direct
         // dependency.
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
-            "TLS: the server's certificate is marked as a certificate authority; if it is self-signed, pass that certificate to `Tls::ca`; otherwise reissue it with `CA:FALSE`"
+            "the server's TLS certificate is marked as a CA certificate; reissue it with `CA:FALSE`, or pass it to \
+             `Tls::ca` if it is self-signed"
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "TLS: the server's certificate is not meant for a TLS server; reissue it with the key usage `digitalSignature` and the extended key usage `serverAuth`"
+            "the server's TLS certificate does not allow server authentication; reissue it with the key usage \
+             `digitalSignature` and the extended key usage `serverAuth`"
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "TLS: the crypto provider does not support the signature of the server's certificate; sign it with SHA-256 and RSA or ECDSA P-256 (RSA-PSS needs `rsa_pss_saltlen:digest`), or use the feature `tls-aws-lc-rs` for ECDSA with P-521 or SHA-512"
+            "the server's TLS certificate has an unsupported signature algorithm; enable the `tls-aws-lc-rs` feature \
+             for ECDSA with P-521 or SHA-512, or reissue the certificate with SHA-256 (RSA-PSS also needs \
+             `rsa_pss_saltlen:digest`)"
         }
-        _ => "TLS: the server's certificate failed verification; inspect it with `openssl x509 -text`",
+        _ => "the server's TLS certificate failed verification; inspect it with `openssl x509 -text`",
     }
 }
 
@@ -237,23 +252,27 @@ impl TrustedAuthorities {
 pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), LockError> {
     let mut roots = RootCertStore::empty();
     let named = match ca {
-        Some(pem) => parse_certificates(pem, "CA certificate (`ca`)")?,
+        Some(pem) => parse_certificates(pem, "CA certificate")?,
         None => Vec::new(),
     };
     for certificate in &named {
-        roots
-            .add(certificate.clone())
-            .map_err(|error| invalid(format!("the CA certificate (`ca`) is not a valid X.509 certificate ({error}); inspect it with `openssl x509 -text`")))?;
+        roots.add(certificate.clone()).map_err(|error| {
+            invalid(format!(
+                "the CA certificate is not a valid X.509 certificate ({error}); inspect \
+                it with `openssl x509 -text`"
+            ))
+        })?;
     }
     if ca.is_none() {
         let system = rustls_native_certs::load_native_certs();
         // Skip certificates that rustls cannot parse; every system has some.
         let (added, _) = roots.add_parsable_certificates(system.certs);
         if added == 0 {
-            let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
+            let causes: Vec<String> = system.errors.iter().map(|error| format!(" ({error})")).collect();
             return Err(invalid(format!(
-                "no trusted CA certificates were found on this system; install the package `ca-certificates`, or pass the server's CA certificate to `Tls::ca` {}",
-                errors.join("; ")
+                "no trusted CA certificates were found on this system{}; install the package `ca-certificates`, or \
+                 pass the server's CA certificate to `Tls::ca`",
+                causes.concat()
             )));
         }
     }
@@ -316,7 +335,8 @@ impl ServerCertVerifier for Verifier {
 
 pub(super) fn warn_of_any_certificate() {
     tracing::warn!(
-        "TLS verification is off, so any certificate is accepted: an attacker between this process and the server can read and change everything"
+        "TLS certificate verification is off, so an attacker on the network can read and modify all traffic to the \
+         lock server"
     );
 }
 
@@ -329,7 +349,10 @@ pub(super) fn parse_identity(
     let parsed = PrivateKeyDer::from_pem_slice(key).or_else(|_| PrivateKeyDer::try_from(key.to_vec()));
     let key = parsed.map_err(|_| {
         if is_encrypted {
-            invalid("the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`")
+            invalid(
+                "the client's private key is encrypted; decrypt it with \
+                 `openssl pkey -in client.key -out plain.key`",
+            )
         } else {
             invalid_pem("client's private key")
         }
@@ -345,7 +368,9 @@ fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'stat
 }
 
 fn invalid_pem(what: &str) -> LockError {
-    invalid(format!("the {what} is not PEM text; it must begin with `-----BEGIN`"))
+    invalid(format!(
+        "cannot parse the {what}; check that you passed the right file, as PEM text that begins with `-----BEGIN`"
+    ))
 }
 
 /// Builds an error for the `tls` option. `reason` must not quote a certificate or key.

@@ -128,7 +128,7 @@ fn identity(certificate: &[u8], key: &[u8], provider: &CryptoProvider) -> Result
     })?;
     let identity = check_keys(CertifiedKey::new(chain, key)).map_err(|error| {
         invalid(format!(
-            "the client's certificate and private key cannot be used ({error}); check that they belong together"
+            "cannot use the client certificate and private key ({error}); check that the key matches the certificate"
         ))
     })?;
     Ok(Arc::new(identity.into()))

@@ -229,7 +229,8 @@ impl ClusterShared {
         self.read_slots(deadline).await?;
         self.map.lock().node_for_slot(slot).ok_or_else(|| {
             BackendError::transient(format!(
-                "no node of the Redis Cluster owns hash slot {slot}; the cluster is down or still being set up, so check its state with CLUSTER INFO"
+                "no Redis Cluster node owns hash slot {slot}; run CLUSTER INFO to check whether the cluster is \
+                 down or still being set up"
             ))
         })
     }
@@ -246,7 +247,12 @@ impl ClusterShared {
             .rsplit_once(':')
             .filter(|(host, _)| !is_unnamed(host.as_bytes()))
             .and_then(|(host, port)| Some((host, port.parse().ok()?)))
-            .ok_or_else(no_node)?;
+            .ok_or_else(|| {
+                BackendError::transient(format!(
+                    "a Redis Cluster node advertises the invalid address `{address}`; check \
+                     `cluster-preferred-endpoint-type` and `cluster-announce-*` on the nodes"
+                ))
+            })?;
         let seed = self.seeds.first().ok_or_else(no_node)?;
         let endpoint = seed.with_address(host, port, NamedBy::Cluster);
         let locator = NodeLocator {
@@ -282,7 +288,7 @@ impl ClusterShared {
         {
             tracing::debug!(
                 reason = failure.reason,
-                "the slots of the Redis Cluster could not be read"
+                "could not refresh the Redis Cluster's hash slot map"
             );
         }
     }
@@ -342,7 +348,7 @@ impl ClusterShared {
         let changed = !map.masters.is_empty() && map.masters != masters;
         for address in masters.iter().flatten() {
             if self.get_or_add_node(&mut map, address).is_err() {
-                tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
+                tracing::debug!(%address, "a Redis Cluster node advertises an invalid address");
             }
         }
         // Drop all nodes except the masters and the seeds (the nodes in the URL). The next refresh
@@ -439,6 +445,6 @@ async fn retry_delay(deadline: &Deadline) {
 
 fn no_node() -> BackendError {
     BackendError::transient(
-        "no node of the Redis Cluster replies; check that the nodes are running and that this host can reach them",
+        "no Redis Cluster node replied; check that the nodes are running and reachable from this host",
     )
 }

@@ -332,7 +332,8 @@ impl From<CommandError> for BackendError {
                 failure
             }
             CommandError::NoScript => Self::transient(
-                "the Redis server replied NOSCRIPT (unknown script), although it was just sent the script; try again",
+                "the Redis server replied NOSCRIPT (unknown script) even after this client resent the script; try \
+                 again",
             ),
             CommandError::Moved(_) | CommandError::Ask(_) => Self::permanent(CLUSTER_NODE),
         }

@@ -97,16 +97,14 @@ impl Endpoint {
     pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
         let is_closed = redis_error(failure).is_some_and(RedisError::is_connection_dropped);
         match (&self.address, &self.tls) {
-            (Address::Tcp { .. }, None) if is_closed => {
-                "; if the server requires TLS on this port, begin the URL with `rediss` instead of `redis`"
-            }
+            (Address::Tcp { .. }, None) if is_closed => "; if the server requires TLS, begin the URL with `rediss`",
             (_, Some(_)) if failure.applied == Applied::NotSent => {
                 "; if the server does not use TLS on this port, begin the URL with `redis` instead of `rediss`"
             }
             // With TLS 1.3, a server rejects a client certificate after the handshake. The client
             // may then see only a connection reset.
             (_, Some(_)) if is_closed => {
-                "; if the server requires a client certificate, pass one that it trusts to `Tls::client`"
+                "; if the server requires a client certificate, pass a trusted certificate to `Tls::client`"
             }
             _ => "",
         }
@@ -186,7 +184,8 @@ impl Endpoint {
         };
         let on_timeout = || {
             BackendError::transient(format!(
-                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this port, begin the URL with `redis` instead of `rediss`",
+                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this \
+                 port, begin the URL with `redis` instead of `rediss`",
                 self.address
             ))
         };
@@ -222,13 +221,14 @@ impl Endpoint {
     /// correct the address.
     fn origin(&self) -> &'static str {
         match (self.named_by, &self.address) {
-            (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",
-            (NamedBy::Url, Address::Tcp { .. }) => " (host and port of the URL)",
+            (NamedBy::Url, Address::Unix(_)) => " (the socket path in the URL)",
+            (NamedBy::Url, Address::Tcp { .. }) => " (the host and port in the URL)",
             (NamedBy::Sentinels, _) => {
-                " (the sentinels report this address for the master; if this machine cannot reach it, configure a reachable address in `sentinel monitor` on the sentinels and in `replica-announce-ip` on the Redis servers)"
+                " (the master's address from the sentinels, configurable with `sentinel monitor` and \
+                 `replica-announce-ip`)"
             }
             (NamedBy::Cluster, _) => {
-                " (the cluster advertises this address; if this machine cannot reach it, set `cluster-announce-ip` on the nodes)"
+                " (a node listed in the URL or advertised by the cluster; see `cluster-announce-ip`)"
             }
         }
     }
@@ -258,7 +258,10 @@ impl Endpoint {
     fn connect_timeout(&self) -> BackendError {
         let failure = no_reply("connecting to", Applied::No);
         let origin = self.origin();
-        let reason = format!("cannot connect to {}{origin}: {}", self.address, failure.reason);
+        let reason = format!(
+            "timed out while connecting to {}{origin}; check the network and the Redis server's load",
+            self.address
+        );
         BackendError { reason, ..failure }
     }
 }
@@ -266,10 +269,11 @@ impl Endpoint {
 fn socket_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-            "nothing listens at this address; check the Redis server: is it running?"
+            "nothing is listening at this address; check that the Redis server is running"
         }
         io::ErrorKind::PermissionDenied => {
-            "this process has no permission to connect; for a Unix socket, check the server's `unixsocketperm` setting and whether this process's user is in the socket's group"
+            "this process is not allowed to connect; for a Unix socket, check the server's `unixsocketperm` \
+             setting, and run the process as a member of the socket's group"
         }
         _ => "the server cannot be reached",
     }

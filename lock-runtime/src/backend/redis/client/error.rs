@@ -8,19 +8,27 @@ use redis::{ErrorKind, RedisError};
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// The error text for a missing ACL permission. It names every command that the Redis user may
+/// The advice for a missing ACL permission. It names every command that the Redis user may
 /// need. `guide/redis.md` lists them for each topology.
-const PERMISSIONS: &str = "the Redis user lacks a permission; allow it these commands on the keys and channels of the namespace (`lock:*` by default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE. For the wait queue: TIME, EXISTS, ZADD, ZREM, ZRANGE. For `shared` and `permits`, also: ZSCORE, ZCARD, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: SCAN, GETRANGE. The server replied";
+const PERMISSIONS: &str = "grant the user these commands on the keys and channels of the namespace (`lock:*` by \
+     default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, \
+     UNSUBSCRIBE. For the wait queue: TIME, EXISTS, ZADD, ZREM, ZRANGE. For `shared` and `permits`, also: ZSCORE, \
+     ZCARD, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis \
+     8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: \
+     CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, \
+     HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: \
+     SCAN, GETRANGE";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
-const LOGIN_REFUSED: &str = "the Redis server refused the user or the password";
+const LOGIN_REFUSED: &str = "the Redis server rejected the user name or password";
 pub(super) const CLUSTER_NODE: &str =
-    "this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port";
+    "the server is a Redis Cluster node; connect with `redis+cluster://host:port,host:port`";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
     let reason = match tls_advice(&error) {
-        Some(advice) => format!("{advice}: {error}"),
-        None if [PERMISSIONS, REFUSED].contains(&advice) => format!("{advice}: {error}"),
+        Some(advice) => format!("{advice} (cause: {error})"),
+        None if advice == PERMISSIONS => format!("the Redis user lacks a permission (cause: {error}); {advice}"),
+        None if advice == REFUSED => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),
     };
     BackendError {
@@ -59,7 +67,7 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
     if reason.contains(address) {
         reason
     } else {
-        format!("the server at {address}: {reason}")
+        format!("cannot use the server at {address}: {reason}")
     }
 }
 
@@ -69,7 +77,7 @@ pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
         applied,
-        format!("timed out while {doing} the Redis server; it hangs, is overloaded, or the network is down"),
+        format!("timed out while {doing} the Redis server; check the server's load and the network"),
     )
 }
 
@@ -78,7 +86,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
     use BackendErrorKind::{Permanent, Transient, WrongType};
 
     if error.is_connection_refusal() {
-        let advice = "nothing listens at the Redis server's address; is it running?";
+        let advice = "nothing is listening at the configured address; check that the Redis server is running";
         return (Transient, No, advice);
     }
     if detail_contains(error, "unknown command") {
@@ -105,18 +113,16 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         }
         "NOPERM" => PERMISSIONS,
         "MOVED" | "ASK" | "CROSSSLOT" => CLUSTER_NODE,
-        "CLUSTERDOWN" => {
-            "the Redis Cluster is down: the key's hash slot currently has no master; check the nodes with CLUSTER INFO"
-        }
+        "CLUSTERDOWN" => "the Redis Cluster is down; check the nodes with CLUSTER INFO",
         "TRYAGAIN" => "the key's hash slot is moving to another node of the Redis Cluster; try again",
         "WRONGTYPE" => {
             "a Redis key has an unexpected type; check whether another program writes keys in this namespace"
         }
         "OOM" => "the Redis server is out of memory (maxmemory)",
-        "NOAUTH" => "the Redis server requires a password; put it into the URL",
+        "NOAUTH" => "the Redis server requires a password; add it to the URL",
         "WRONGPASS" => LOGIN_REFUSED,
         "NOREPLICAS" => {
-            "the Redis server refuses writes, because fewer replicas are connected than its `min-replicas-to-write` requires"
+            "the Redis server refuses writes, because it has fewer healthy replicas than `min-replicas-to-write`"
         }
         "MISCONF" => "the Redis server refuses writes, because it cannot save to its disk; check the server's log",
         "BUSY" => "the Redis server is blocked by a long-running script",
@@ -154,11 +160,13 @@ const SCRIPT_ERROR: &str = "@user_script:";
 /// Guesses why the server does not know a command.
 fn unknown_command(error: &RedisError) -> &'static str {
     if detail_contains(error, "SENTINEL") {
-        "this is a Redis server, not a sentinel; sentinels usually listen on port 26379"
+        "this address belongs to a regular Redis server, not a sentinel; sentinels usually listen on port 26379"
     } else if detail_contains(error, "EVAL") {
-        "the server does not support scripts; if it is a sentinel, connect with redis+sentinel://host:port,host:port/service"
+        "the server does not support scripts; if it is a sentinel, connect with \
+         `redis+sentinel://host:port,host:port/mymaster`"
     } else {
-        "the Redis server is too old, or a command that this library needs is renamed or disabled"
+        "the Redis server lacks a required command; upgrade the server, or restore the command if it was renamed \
+         or disabled"
     }
 }
 

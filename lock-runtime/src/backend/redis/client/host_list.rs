@@ -33,7 +33,8 @@ impl<'a> HostList<'a> {
         if credentials.trim_end_matches('@').contains('@') {
             return Err(invalid(
                 "user and password",
-                "the URL contains more than one `@`; write the user and password only before the first host (they apply to all hosts), and encode an `@` in the password as `%40`",
+                "the URL contains more than one `@`; write `user:password@` only before the first host, and encode any \
+                 `@` in the password as `%40`",
             ));
         }
         let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
@@ -57,12 +58,13 @@ impl<'a> HostList<'a> {
         if service.is_empty() {
             return Err(invalid(
                 "service",
-                "the name of the master is missing; write for example `redis+sentinel://host:26379,host:26379/mymaster`",
+                "the master name is missing; add it after the hosts, as in \
+                 `redis+sentinel://host:26379,host:26379/mymaster`",
             ));
         }
         let service = percent_encoding::percent_decode_str(service)
             .decode_utf8()
-            .map_err(|_| invalid("service", "it is not valid UTF-8"))?
+            .map_err(|_| invalid("service", "the master name is not valid UTF-8"))?
             .into_owned();
         Ok((Self { path, ..self }, service))
     }

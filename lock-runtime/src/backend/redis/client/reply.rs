@@ -40,6 +40,6 @@ pub(crate) fn unexpected(reply: &Value) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,
         Applied::Unknown,
-        format!("the server sent an unexpected reply to a script: {reply:?}"),
+        format!("the Redis server sent an unexpected reply: {reply:?}"),
     )
 }

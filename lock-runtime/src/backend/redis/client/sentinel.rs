@@ -109,19 +109,24 @@ impl Sentinels {
             _ if votes.is_empty() => {
                 let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
                 let hint = if is_login_refused(&last) {
-                    "; if the sentinels have their own user and password, add `?sentinel_user=…&sentinel_password=…` to the URL"
+                    "; if the sentinels have their own user and password, add \
+                     `?sentinel_user=…&sentinel_password=…` to the URL"
                 } else {
                     self.master.scheme_hint(&last)
                 };
                 let addresses = self.addresses();
-                let reason = format!("none of the sentinels {addresses} replied: {}{hint}", last.reason);
+                let reason = format!(
+                    "could not query any of the sentinels ({addresses}); last error: {}{hint}",
+                    last.reason
+                );
                 Err(BackendError {
                     source: last.source,
                     ..BackendError::transient(reason)
                 })
             }
             _ => Err(BackendError::permanent(format!(
-                "the sentinels {} know no master named `{}`; check that this name matches `sentinel monitor` in their configuration",
+                "the sentinels ({}) do not monitor a master named `{}`; use the name from the `sentinel monitor` \
+                 line of their configuration",
                 self.addresses(),
                 self.service
             ))),
@@ -192,7 +197,7 @@ impl ServerLocator for SentinelLocator {
             match role.as_deref() {
                 Some("master") => Ok(()),
                 _ => Err(BackendError::transient(format!(
-                    "the sentinels report {} as the master, but it is a replica; a failover is in progress",
+                    "the sentinels report {} as the master, but it is a replica; a failover may be in progress",
                     endpoint.address()
                 ))),
             }

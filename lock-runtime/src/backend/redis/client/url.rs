@@ -29,18 +29,20 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
     };
     if url.fragment().is_some() {
         let reason =
-            "`#…` is not supported, so remove it; instead of `#insecure`, use `Tls::danger_accept_any_certificate`";
+            "`#…` is not supported; remove it (to replace `#insecure`, use `Tls::danger_accept_any_certificate`)";
         return Err(invalid("fragment", reason));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
-        let reason = "the URL also has a user or a password; remove the user and password from the URL";
+        let reason = "this option conflicts with the user or password in the URL; remove the user and password from \
+            the URL";
         return Err(LockError::invalid_option(None, "credentials", reason));
     }
     let tls = if url.scheme() == "rediss" {
         Some(settings.tls_client()?)
     } else if settings.tls.is_some() {
         // Reject the URL instead of ignoring the certificates: the user expects encryption.
-        let reason = "certificates were given (`tls`), but this URL does not use TLS; begin it with `rediss`";
+        let reason = "the `tls` option is set, but the URL does not use TLS; start the URL with `rediss` (for \
+            Redlock, pass `rediss://` URLs to `LockManagerBuilder::redlock`)";
         return Err(invalid("scheme", reason));
     } else {
         None
@@ -61,13 +63,13 @@ fn tcp_address(url: &Url) -> Result<Address, LockError> {
         Some(Host::Ipv6(address)) => address.to_string(),
         Some(Host::Ipv4(address)) => address.to_string(),
         _ => {
-            let reason = "it is missing; write for example `redis://127.0.0.1:6379`";
+            let reason = "the URL has no host; add one, as in `redis://127.0.0.1:6379`";
             return Err(invalid("host", reason));
         }
     };
     if host == "0.0.0.0" || host == "::" {
         let reason =
-            format!("{host} is an address to listen on, not to connect to; write `127.0.0.1` for this machine");
+            format!("`{host}` is an address to listen on, not to connect to; write `127.0.0.1` for this machine");
         return Err(invalid("host", reason));
     }
     let port = url.port().unwrap_or(DEFAULT_PORT);
@@ -95,12 +97,17 @@ fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
 #[cfg(unix)]
 fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
     if url.host_str().is_some_and(|host| !host.is_empty()) {
-        let reason = "it must be absolute; write three slashes, `unix:///path/of/the.sock`";
+        let reason = "the socket path must be absolute; use three slashes, as in `unix:///path/to/redis.sock`";
         return Err(invalid("path", reason));
     }
     let path = match url.to_file_path() {
         Ok(path) if !url.path().trim_matches('/').is_empty() => path,
-        _ => return Err(invalid("path", "it is missing; write `unix:///path/of/the.sock`")),
+        _ => {
+            return Err(invalid(
+                "path",
+                "the URL has no socket path; add one, as in `unix:///path/to/redis.sock`",
+            ));
+        }
     };
     let mut login = without_login();
     for (name, value) in query(url)? {
@@ -185,7 +192,7 @@ fn query(url: &Url) -> Result<Vec<(Cow<'_, str>, String)>, LockError> {
 }
 
 fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
-    let reason = "it is not valid UTF-8 after percent-decoding; encode a literal `%` as `%25`";
+    let reason = "the value is not valid UTF-8 after percent-decoding; encode a literal `%` as `%25`";
     let text = percent_decode_str(text).decode_utf8();
     text.map(Cow::into_owned).map_err(|_| invalid(part, reason))
 }
@@ -194,11 +201,9 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
 /// the rest of a password with an unescaped `?`, so the error omits the parameter's name.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
-        format!(
-            "it has an unknown parameter ({known_names}); if the `?` is part of the user or password, encode it as `%3F`"
-        )
+        format!("unknown parameter ({known_names}); encode any `?` in the user name or password as `%3F`")
     } else {
-        format!("`{name}` is unknown; {known_names}")
+        format!("unknown parameter `{name}`; {known_names}")
     };
     invalid("query", reason)
 }
@@ -215,7 +220,7 @@ fn database(number: &str) -> Result<i64, LockError> {
     if number.is_empty() {
         return Ok(0);
     }
-    let reason = "it is not a number; write for example `redis://host:6379/0`";
+    let reason = "expected a database number, such as the `0` in `redis://host:6379/0`";
     let number: u32 = number.parse().map_err(|_| invalid("database", reason))?;
     Ok(number.into())
 }
@@ -246,7 +251,7 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
 /// service, the error blames the service name in the URL.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
-    if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {
+    if kind == BackendErrorKind::Permanent && failure.reason.contains("do not monitor a master") {
         return to_failure(kind, invalid("service", failure.reason));
     }
     BackendError {
@@ -264,7 +269,7 @@ pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint
 fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     let address = endpoint.address();
     let missing = || {
-        let reason = format!("it is missing, and the server at {address} requires one");
+        let reason = format!("the server at {address} requires a password; add it to the URL");
         invalid("password", reason)
     };
     // The URL is not at fault if the login comes from the `credentials` callback.
@@ -274,11 +279,12 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         }
         let user = endpoint.login.username().unwrap_or("default");
         let reason = format!(
-            "the server at {address} refused this password or the user `{user}`; if the server has no password, leave it out"
+            "the server at {address} rejected the login of user `{user}`; check the user and password, or remove them \
+             if the server requires no password"
         );
         return invalid("password", reason);
     }
-    if failure.reason.contains("lead to one server") {
+    if failure.reason.contains("are the same server") {
         return invalid("host and port", failure.reason);
     }
     if failure.reason.contains("refused to switch database") {
@@ -288,21 +294,22 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         if failure.reason.contains("permission") {
             return invalid(
                 "database",
-                "the Redis user may not select a database; grant it `+select`, or remove the database number from the URL",
+                "the Redis user lacks permission for SELECT; grant `+select`, or remove the database number from the \
+                 URL",
             );
         }
-        let reason = format!("the server at {address} has no database with this number");
+        let reason = format!("the server at {address} refused this database number; use a lower number, or remove it");
         return invalid("database", reason);
     }
     let mut hint = endpoint.scheme_hint(&failure).to_owned();
-    // Redis may close a connection that has not logged in, before its error reply can be read.
     let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
-    if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
-        hint += "; if the server requires a password, put it into the URL";
-    }
-    // Redis also closes new connections when it has reached `maxclients`.
+    // Redis closes new connections when it has reached `maxclients`.
     if is_closed {
-        hint += "; the server may also have reached `maxclients`";
+        hint += "; also check whether the server has reached `maxclients`";
+    }
+    // Redis may close a connection that has not logged in, before its error reply can be read.
+    if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
+        hint += " or requires a password";
     }
     LockError::backend(None, add_address(failure.reason, &address) + &hint, failure.source)
 }

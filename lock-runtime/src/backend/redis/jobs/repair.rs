@@ -48,8 +48,8 @@ impl RedisJobStore {
         match deadline.limit(self.repair_failure.lock()).await {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
             Err(_) => Err(BackendError::transient(
-                "Redis has evicted part of the job queue, and the repair is still running; retry later, and set \
-                 `maxmemory-policy noeviction` on the server to prevent evictions",
+                "the job queue is being repaired because Redis evicted some of its keys; retry later, and set \
+                 `maxmemory-policy noeviction` on the server",
             )),
         }
     }

@@ -19,7 +19,8 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 /// Builds the error for an unexpected reply. Omits the reply, which may be megabytes of user data.
 pub(super) fn unexpected(script: &str) -> BackendError {
     let reason = format!(
-        "the server sent an unexpected reply to the script `{script}` of the job queue; check whether another program writes to the queue's Redis keys"
+        "the job queue script `{script}` returned an unexpected reply; check whether another program writes to the \
+         queue's Redis keys"
     );
     BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason)
 }

@@ -155,7 +155,7 @@ impl QuorumServers {
                 return Ok(Acquired::refused(holder.unwrap_or_else(|| StoredLock::unknown(None))));
             }
             VoteResult::Split => return Err(split_vote(&count.failures)),
-            VoteResult::Undecided => return Err(no_majority(count.failures, "voted")),
+            VoteResult::Undecided => return Err(no_majority(count.failures, "processed the lock request")),
         };
         unfinished.is_granted = true;
         Ok(Acquired::granted(Fences::one(fence)))
@@ -220,27 +220,28 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown(
-        "a Redlock server did not reply to the lock request in time; it hangs, is overloaded, or the network is down",
-    )
+    BackendError::unknown("a Redlock server did not reply in time; check whether it is overloaded or unreachable")
 }
 
 fn lock_lost() -> BackendError {
-    BackendError::unknown(
-        "a Redlock server did not grant the lock to this caller, or granted it and then lost it; retry the acquire",
-    )
+    BackendError::unknown("this call's lock is missing from a Redlock server; try again")
 }
 
 fn token_reached() -> BackendError {
-    BackendError::unknown("a Redlock server may have issued this fencing token to another caller; retry the acquire")
+    BackendError::unknown("a Redlock server may have issued the same fencing token to another caller; try again")
 }
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
 /// delay, with a new owner token.
 fn split_vote(failures: &[BackendError]) -> BackendError {
     let mut reason =
-        "no caller has the lock on a majority of the Redlock servers that have replied; retry the acquire".to_owned();
-    reason.extend(failures.iter().flat_map(|failure| ["; ", &failure.reason]));
+        "another call holds the lock on some of the Redlock servers, so this call did not get a majority; try again"
+            .to_owned();
+    reason.extend(
+        failures
+            .iter()
+            .flat_map(|failure| [" (a server also failed: ", &failure.reason, ")"]),
+    );
     BackendError::new(BackendErrorKind::Split, Applied::Unknown, reason)
 }
 

@@ -109,7 +109,8 @@ impl RedlockBackend {
             return Err(LockError::invalid_option(
                 None,
                 "min_replicas",
-                "Redlock does not use replicas, because a majority of its servers confirms each lease; remove this option",
+                "Redlock does not use replicas, because a majority of its servers confirms each lease; remove this \
+                 option",
             ));
         }
         let endpoints = urls.iter().map(|url| endpoint(url, settings));
@@ -117,7 +118,8 @@ impl RedlockBackend {
         if endpoints.len() < 2 {
             return Err(invalid(
                 "host",
-                "Redlock needs several servers for a majority; list three or five, or use `redis://` for a single server",
+                "Redlock needs several servers for a majority; list three or five, or use `redis://` for a single \
+                 server",
             ));
         }
         let mut addresses: Vec<String> = endpoints.iter().map(Endpoint::address).collect();
@@ -175,7 +177,8 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of Redlock servers adds no fault tolerance (4 tolerate one failure, as 3 do); use an odd number"
+                    "an even number of Redlock servers adds no fault tolerance (3 and 4 servers both tolerate one \
+                     failure); use an odd number"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
@@ -197,8 +200,8 @@ impl Backend for RedlockBackend {
             }
             let reasons: Vec<_> = reasons.into_iter().map(|(_, reason)| reason).collect();
             Err(LockError::unavailable(format!(
-                "{usable} of {count} Redlock servers can be used, but a majority is needed: {}",
-                reasons.join("; ")
+                "a majority of the Redlock servers is required, but only {usable} of {count} can be used: {}",
+                reasons.join(" | ")
             )))
         })
     }
@@ -252,10 +255,10 @@ impl Backend for RedlockBackend {
 }
 
 /// Builds the error for an operation that succeeded on too few servers. `doing` is a past-tense
-/// verb for the message, such as "voted".
+/// verb for the message, such as "replied".
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
-    let reasons = reasons.join("; ");
+    let reasons = reasons.join(" | ");
     let kind = match failures.split_first() {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,

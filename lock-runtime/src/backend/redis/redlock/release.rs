@@ -35,7 +35,7 @@ impl QuorumServers {
             // Some servers may have released the lock. The other releases continue in the
             // background.
             applied: Applied::Unknown,
-            ..no_majority(release.failures, "replied to the release")
+            ..no_majority(release.failures, "confirmed the release")
         })
     }
 
@@ -109,7 +109,8 @@ impl ServerRelease {
             // Only log the error: if the server is failing, the release below reports that.
             tracing::debug!(
                 reason = failure.reason,
-                "could not record how long a lock stays held after its release; a Redlock server that restarts may grant the lock too early"
+                "could not store the lock's remaining hold time; if a Redlock server restarts, it may grant the lock \
+                 too early"
             );
         }
         let Some(pending_claim) = &self.pending_claim else {

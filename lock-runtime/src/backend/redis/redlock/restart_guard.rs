@@ -199,7 +199,8 @@ async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<Ser
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
         _ => Err(BackendError::permanent(
-            "the server's INFO reply lacks run_id or uptime_in_seconds, which Redlock needs to detect restarts; connect directly to a Redis server that reports both",
+            "the server's INFO reply lacks run_id or uptime_in_seconds, which Redlock needs to detect restarts; \
+             connect directly to a Redis server that reports both",
         )),
     }
 }
@@ -215,7 +216,8 @@ impl GuardedServer {
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
             return Err(BackendError::permanent(format!(
-                "{address} and {duplicate} lead to one server, which would count twice towards a majority; list each Redlock server once"
+                "{address} and {duplicate} are the same server, which would count twice towards a majority; list each \
+                 Redlock server once"
             )));
         }
         if self.guard.is_operator {
@@ -234,7 +236,8 @@ impl GuardedServer {
         {
             let remaining = delay.saturating_sub(server.up);
             let reason = format!(
-                "{address} started {:?} ago and may have lost locks; it grants no locks for another {remaining:?}, so that any lost locks expire first; the wait ends early if enough other servers confirm that there were no locks",
+                "{address} started {:?} ago and may have lost locks; Redlock skips this server for up to \
+                 {remaining:?}, until those locks have expired",
                 server.up
             );
             let next_check = remaining.min(RETRY_DELAY);

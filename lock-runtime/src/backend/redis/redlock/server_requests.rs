@@ -104,7 +104,8 @@ impl RedisBackend {
             BackendError::new(
                 BackendErrorKind::Releasing,
                 Applied::No,
-                "the lock request was not sent to this Redlock server, because the caller has already released the lock or given up",
+                "the lock request was not sent to this Redlock server, because the caller has already released the \
+                 lock or given up",
             )
         };
         let may_send = || may_send(&connection).then_some(()).ok_or_else(released);
