@@ -141,7 +141,7 @@ pub(crate) fn explain_tie(tie: &OpenTie) -> String {
         format!("; to force a rollback, run `SELECT pg_terminate_backend({pid})`")
     });
     format!(
-        "an open tied transaction ({}) holds the lock until it commits or rolls back{remedy}",
+        "the lock cannot be freed until an open tied transaction ({}) commits or rolls back{remedy}",
         tie.process()
     )
 }

@@ -176,10 +176,10 @@ async fn confirm_purge(
         }
     }
     let which = if older_than.is_zero() {
-        "all these dead letters".to_owned()
+        "all of them".to_owned()
     } else {
         let limit = humantime::format_duration(older_than);
-        format!("the jobs that died more than {limit} ago")
+        format!("those that died more than {limit} ago")
     };
     let question = format!(
         "{} has dead letters ({}). Permanently delete {which}?",

@@ -27,8 +27,7 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         // `key` was interpreted as a namespace plus a key, such as `shop:` and `1` for `shop:1`.
         // The operator must confirm that guess, so `--yes` is not allowed.
         return Err(CliError::Usage(format!(
-            "{key:?} appears to include a namespace; with `--yes`, pass the namespace separately, as in \
-             `--namespace {:?} release {own_key:?}`",
+            "`--yes` requires the key without its namespace; use `--namespace {:?} release {own_key:?} --yes`",
             held.namespace
         )));
     }
@@ -47,7 +46,8 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
     if let Some(holder) = locks.inspect(key).await?
         && let Some(tie) = admin::open_tie(&holder)
     {
-        let line = format!("revoked the lease on {own_key:?}, but {}", explain_tie(tie));
+        let why = explain_tie(tie);
+        let line = format!("{own_key:?} is still held, although its lease was revoked: {why}");
         report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
         return Ok(Exit::NothingDone);
     }
@@ -62,6 +62,8 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
     let holder = &held.holder;
     if let Some(tie) = admin::open_tie(holder) {
         eprintln!("{}", explain_tie(tie));
+        let question = "A force-release does not end that transaction, so the lock stays held. Continue anyway?";
+        return Ok(confirm::ask(question)?);
     }
     let owner = owner_and_others(holder);
     let key = holder.key().as_str();

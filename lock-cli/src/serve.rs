@@ -132,7 +132,7 @@ async fn state(State(site): State<Arc<Site>>) -> Result<Json<Value>, Refusal> {
     let refreshed = tokio::spawn(Arc::clone(&site).refresh());
     let _late = timeout(STATE_TIMEOUT, refreshed).await;
     let Some(state) = site.state.borrow().clone() else {
-        let loading = "the list of locks is still loading; retry shortly\n";
+        let loading = "the list of locks is still loading\n";
         return Err((StatusCode::GATEWAY_TIMEOUT, loading.to_owned()));
     };
     let mut shown = state.shown?;
@@ -216,7 +216,8 @@ impl Site {
         if is_changed {
             StatusCode::NO_CONTENT.into_response()
         } else {
-            (StatusCode::NOT_FOUND, "this entry no longer exists; refresh the page\n").into_response()
+            let reason = "nothing was changed: the lock is free or has a new holder, or the job is no longer dead\n";
+            (StatusCode::NOT_FOUND, reason).into_response()
         }
     }
 }

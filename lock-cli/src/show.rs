@@ -103,7 +103,11 @@ pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: b
         return Err(failures.swap_remove(index).1.into());
     }
     for (part, error) in failures {
-        eprintln!("distributed-lock: could not read the {part}: {error}");
+        let reason = match error {
+            LockError::Unavailable { reason, .. } => reason,
+            error => error.to_string(),
+        };
+        eprintln!("distributed-lock: could not read the {part}: {reason}");
     }
     if is_found {
         return Ok(Exit::Success);
@@ -216,10 +220,10 @@ fn print_holder(held: &Held) -> io::Result<()> {
         let owner = printable(tie.owner());
         let function = printable(tie.function());
         let overdue = duration(tie.overdue);
-        print_line(format!(
-            "  the lease of process {owner} in function {function} ended {overdue} ago"
-        ))?;
         print_line(format!("  {}", explain_tie(tie)))?;
+        print_line(format!(
+            "  the transaction belongs to {owner} in {function}, whose lease ended {overdue} ago"
+        ))?;
     }
     if holder.shared_by() > 1 {
         print_line(format!(
@@ -271,14 +275,9 @@ fn print_result(result: &CachedResult, with_value: bool) -> io::Result<()> {
     print_line(match (&result.value, with_value) {
         (Ok(value), true) => format!("  value: {}", printable(value)),
         (Ok(_), false) => "  pass `--value` to see the value".to_owned(),
-        (Err(error), true) => format!(
-            "  the call succeeded, but its value could not be stored: {}",
-            printable(error)
-        ),
+        (Err(error), true) => format!("  no value is available: {}", printable(error)),
         // The error message may quote the cached value, so it is also hidden without `--value`.
-        (Err(_), false) => {
-            "  the call succeeded, but its value could not be stored; pass `--value` to see why".to_owned()
-        }
+        (Err(_), false) => "  no value is available; pass `--value` to see why".to_owned(),
     })
 }
 

@@ -4,24 +4,29 @@ use etcd_client::Error;
 use lock_runtime::store::StoreError;
 
 pub(crate) const OUTDATED_TOKEN: &str = "revision of auth store is old";
-const LOG_IN: &str = "pass the right user and password with `ConnectOptions::with_user`";
 
 /// Substrings of etcd's permanent errors, each with advice on how to fix it. The gRPC status codes
 /// are ambiguous, so etcd's own client also matches on messages (`rpctypes/error.go`).
 const CURES: [(&str, &str); 4] = [
     (
         "database space exceeded",
-        "get the revision from `etcdctl endpoint status -w json`, then run `etcdctl compact REVISION`, \
-         `etcdctl defrag` (one member at a time) and `etcdctl alarm disarm`. To prevent a recurrence, start etcd with \
-         `--auto-compaction-retention=1h`",
+        "to free space, run `etcdctl compact REVISION` with the revision from `etcdctl endpoint status -w json`, then \
+         `etcdctl defrag` on one member at a time, then `etcdctl alarm disarm`; to prevent a recurrence, start etcd \
+         with `--auto-compaction-retention=1h`",
     ),
     (
         "permission denied",
         "run `etcdctl role grant-permission ROLE --prefix=true readwrite NAMESPACE`, where NAMESPACE is the lock \
          namespace (default `lock:`)",
     ),
-    ("authentication failed", LOG_IN),
-    ("user name is empty", LOG_IN),
+    (
+        "authentication failed",
+        "pass the right user and password with `ConnectOptions::with_user`",
+    ),
+    (
+        "user name is empty",
+        "etcd requires a login, so pass a user and password with `ConnectOptions::with_user`",
+    ),
 ];
 
 pub(crate) fn says(error: &Error, text: &str) -> bool {
@@ -46,10 +51,19 @@ pub(crate) fn classify(error: Error) -> StoreError {
                 StoreError::new(format!("a request to etcd failed: {}{cause}", status.message()))
             }
         },
-        Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::TransportError(_) => StoreError::permanent(format!(
-            "invalid etcd endpoint or TLS settings ({error}); write `http://host:2379`, or enable the feature \
-             `tls-ring` and write `https://host:2379`"
+        Error::InvalidUri(cause) => StoreError::permanent(format!(
+            "invalid etcd endpoint: {cause}; write `http://host:2379` or `https://host:2379`"
         )),
+        // etcd-client's message names its own features, which differ from this crate's.
+        Error::InvalidArgs(cause) if cause.starts_with("HTTPS URLs") => StoreError::permanent(
+            "an `https://` etcd endpoint requires the `tls-ring` or `tls-aws-lc-rs` feature of `lock-etcd`",
+        ),
+        Error::InvalidArgs(cause) => StoreError::permanent(format!("invalid etcd endpoint or TLS settings: {cause}")),
+        Error::TransportError(outer) => {
+            let cause = std::error::Error::source(outer).map_or_else(|| outer.to_string(), ToString::to_string);
+            StoreError::permanent(format!("invalid etcd endpoint or TLS settings: {cause}"))
+        }
+        Error::Internal(message) => StoreError::new(message.clone()),
         _ => StoreError::new(error),
     }
 }

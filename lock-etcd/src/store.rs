@@ -273,7 +273,7 @@ impl LockStore for EtcdStore {
                     Ok(Ownership::Held)
                 }
                 _ if unanswered.load(Ordering::Relaxed) > 0 => Err(Error::Internal(
-                    "a reply from etcd was lost; cannot tell whether the lock was still held at release".to_owned(),
+                    "etcd's reply to the release request was lost or delayed".to_owned(),
                 )),
                 Some(_) => Ok(Ownership::Taken),
                 None => Ok(Ownership::Missing),

@@ -206,7 +206,11 @@ impl Api {
     /// Converts an error response (`Status`) to a `StoreError` with advice.
     fn error(&self, verb: Verb, code: u16, status: &Value) -> StoreError {
         let namespace = &self.namespace;
-        let message = status["message"].as_str().unwrap_or("no message");
+        let message = status["message"].as_str().unwrap_or_default();
+        let problem = match message {
+            "" => format!("the Kubernetes API server or a proxy returned HTTP {code}"),
+            _ => format!("the Kubernetes API server returned HTTP {code}: {message}"),
+        };
         let mut causes = status["details"]["causes"].as_array().into_iter().flatten();
         let is_terminating = causes.any(|cause| cause["reason"] == "NamespaceTerminating");
         let denied_user = message
@@ -219,15 +223,16 @@ impl Api {
             (404, _) if status["details"]["kind"] == "namespaces" => {
                 format!("run `kubectl create namespace {namespace}`")
             }
+            (400 | 403 | 422, _) if message.is_empty() => "check the client's URL and proxy settings".to_owned(),
             (400 | 403 | 422, _) => "check the namespace's quotas and admission policies".to_owned(),
             _ => {
                 if code >= 500 {
                     self.access().record_outage();
                 }
-                return StoreError::new(format!("the Kubernetes API server returned HTTP {code}: {message}"));
+                return StoreError::new(problem);
             }
         };
-        let reason = format!("the Kubernetes API server refused the request ({message}); {advice}");
+        let reason = format!("{problem}; {advice}");
         if (code == 401 || denied_user.is_some()) && self.access().record_denied(verb) {
             StoreError::new(reason)
         } else {
@@ -246,9 +251,8 @@ impl Api {
         let name = format!("{}-{purpose}", lease_name(account.unwrap_or(user)));
         let kubectl = format!("kubectl -n {}", self.namespace);
         format!(
-            "if the namespace is correct, add the missing permission to your Role, or run `{kubectl} create role \
-             {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} \
-             --user={user}`"
+            "to grant the permissions, run `{kubectl} create role {name} --resource=leases --verb={verbs} && \
+             {kubectl} create rolebinding {name} --role={name} --user={user}`"
         )
     }
 }

@@ -174,8 +174,8 @@ impl LockStore for LeaseStore {
             }
             let fence = written.fence().ok_or_else(|| {
                 StoreError::new(
-                    "cannot derive a fencing token, because the Lease's `resourceVersion` or `distributed-lock/epoch` \
-                     annotation is not a valid number",
+                    "cannot derive a fencing token from the Lease: its `resourceVersion` is not a valid number, or its \
+                     `distributed-lock/epoch` annotation is too large",
                 )
             })?;
             self.remember(name, written, ttl);

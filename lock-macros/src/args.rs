@@ -113,7 +113,7 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Args {
 }
 
 fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::Result<()> {
-    let name = option_name(input)?;
+    let name = option_name(input, args)?;
     if !OPTIONS.iter().any(|option| name == option) {
         return Err(syn::Error::new(name.span(), unknown_option(&name.to_string())));
     }
@@ -142,11 +142,14 @@ fn unknown_option(name: &str) -> String {
     }
 }
 
-fn option_name(input: ParseStream<'_>) -> syn::Result<Ident> {
+fn option_name(input: ParseStream<'_>, args: &Args) -> syn::Result<Ident> {
     if input.peek(Ident::peek_any) {
         return Ident::parse_any(input);
     }
     if input.peek(LitStr) {
+        if args.has("key") || args.has("keys") {
+            return Err(input.error("missing option name: write `name = value`, as in `ttl = \"10s\"`"));
+        }
         let literal: LitStr = input.fork().parse()?;
         return Err(input.error(format!("missing option name: write `key = {:?}`", literal.value())));
     }
@@ -173,25 +176,24 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     if input.peek(Token![>]) || input.peek(Token![=]) {
         return Err(input.error(format!("expected a single `=`: write `{name} = ...`")));
     }
-    let hint = |example: &str| {
-        if name == "key" {
-            format!("; a key template needs quotes, as in `key = {example}`")
-        } else {
-            String::new()
-        }
-    };
     // Try a `[..]` value on a fork (a copy) of `input` first. If parsing failed on `input` itself,
     // syn would report the unparsed tokens in the brackets as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {
-        let hint = hint("[\"order:<id>\"]");
-        return Err(syn::Error::new(error.span(), format!("{error}{hint}")));
+        if name != "key" {
+            return Err(error);
+        }
+        let message = "expected a comma-separated list of quoted templates or expressions, as in \
+                       `key = [\"account:<from>\", \"account:<to>\"]`";
+        return Err(syn::Error::new(error.span(), message));
     }
     let value: Expr = input.parse()?;
+    if name == "key" && input.peek(Token![:]) {
+        return Err(input.error("a key template needs quotes, as in `key = \"order:<id>\"`"));
+    }
     if !input.is_empty() && !input.peek(Token![,]) {
-        let hint = hint("\"order:<id>\"");
-        return Err(input.error(format!("expected a comma after the value of `{name}`{hint}")));
+        return Err(input.error(format!("expected `,` after the value of `{name}`")));
     }
     Ok(Value::Expr(option_value::look_through(value)))
 }
@@ -405,7 +407,7 @@ mod tests {
         says(quote!(key = []), "the list of keys is empty");
         says(
             quote!(key = [order:<id>], ttl = "1s"),
-            "a key template needs quotes, as in `key = [\"order:<id>\"]`",
+            "expected a comma-separated list of quoted templates",
         );
     }
 
@@ -480,6 +482,7 @@ mod tests {
     #[test]
     fn hint_to_quote_template_appears_only_for_key() {
         says(quote!(key = order:<id>), "a key template needs quotes");
+        says(quote!(key = "k" ttl = "1s"), "expected `,` after the value of `key`");
         assert!(!message(quote!(ttl = "1s" "2s")).contains("a key template needs quotes"));
     }
 
@@ -527,7 +530,7 @@ mod tests {
     fn once_requires_positive_duration() {
         says(quote!(once), "`once = \"24h\"`");
         says(quote!(once = true), "`once = \"24h\"`");
-        says(quote!(once = "0s"), "is zero");
+        says(quote!(once = "0s"), "must be greater than zero");
         assert!(matches!(
             value(good(quote!(once = settings.day)).once),
             Time::Expression(_)
@@ -543,7 +546,7 @@ mod tests {
         says(quote!(compensate = undo().await), "leave `.await` out");
         says(
             quote!(compensate = a::undo),
-            "write the call with its arguments, `compensate = a::undo(&reason)`",
+            "write the call with its arguments, as in `compensate = a::undo(...)`",
         );
         says(quote!(compensate = 1 + 1), "needs a call");
     }

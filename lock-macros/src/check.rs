@@ -148,20 +148,27 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
         None => "the default `on_conflict = \"fail\"`".to_owned(),
     };
     for name in &args.written {
-        let (of, never, needed) = match name.to_string().as_str() {
-            "wait" | "backoff" => (Policy::Retry, "never waits", "retry"),
-            "formerly" if args.has("once") => continue,
-            "delay" | "attempts" | "formerly" => (Policy::Queue, "never enqueues a job", "queue"),
+        let (of, problem, advice) = match name.to_string().as_str() {
+            "wait" | "backoff" => (
+                Policy::Retry,
+                format!("has no effect with {written}, which never waits"),
+                "write `on_conflict = \"retry\"`",
+            ),
+            "delay" | "attempts" => (
+                Policy::Queue,
+                format!("only applies to queued jobs, so it has no effect with {written}"),
+                "write `on_conflict = \"queue\"`",
+            ),
+            "formerly" if !args.has("once") => (
+                Policy::Queue,
+                "only applies to queued jobs and cached results".to_owned(),
+                "use it with `on_conflict = \"queue\"` or `once`",
+            ),
             _ => continue,
         };
         if args.policy() != of {
-            errors.at(
-                name.span(),
-                format!(
-                    "`{name}` has no effect with {written}, which {never}: write `on_conflict = \"{needed}\"`, or \
-                     leave `{name}` out"
-                ),
-            );
+            let message = format!("`{name}` {problem}: {advice}, or leave `{name}` out");
+            errors.at(name.span(), message);
         }
     }
 }
@@ -202,8 +209,8 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["once", "keys"],
-        "`once` caches one result for one key, so it cannot be combined with `keys`: move `once` to a wrapper function \
-         with a single key, such as `key = \"transfer:<request_id>\"`",
+        "`once` needs a single key: move `once` to a new `#[distributed_lock]` function that calls this one, with a \
+         key such as `key = \"transfer:<request_id>\"`",
     ),
     (
         ["on_conflict", "keys"],
@@ -215,13 +222,13 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "key"],
-        "`once` caches one result for one key, so it cannot be combined with a list of keys: move `once` to a wrapper \
-         function with a single key, such as `key = \"transfer:<request_id>\"`",
+        "`once` needs a single key: move `once` to a new `#[distributed_lock]` function that calls this one, with a \
+         key such as `key = \"transfer:<request_id>\"`",
     ),
     (
         ["once", "on_conflict"],
-        "`once` returns the result of an earlier call, but `on_conflict = \"queue\"` enqueues a job and returns no result: write \
-         `on_conflict = \"retry\"`, or leave `once` out",
+        "`once` cannot be combined with `on_conflict = \"queue\"`, because a queued call has no result to cache: \
+         write `on_conflict = \"retry\"`, or leave `once` out",
     ),
     (
         ["once", "shared"],
@@ -457,13 +464,13 @@ mod tests {
         for (tokens, expected) in [
             (quote!(key = "k", shared, permits = 2), "any number of holders"),
             (quote!(key = "k", shared, permits = MAX), "any number of holders"),
-            (quote!(key = ["a", "b"], once = "1h"), "one result for one key"),
+            (quote!(key = ["a", "b"], once = "1h"), "`once` needs a single key"),
             (quote!(key = "k", once = "1h", shared), "others get its result"),
             (quote!(key = "k", once = "1h", permits = 2), "others get its result"),
             (quote!(key = "k", once = "1h", reentrant), "nested call"),
             (
                 quote!(key = "k", once = "1h", on_conflict = "queue"),
-                "returns no result",
+                "has no result to cache",
             ),
             (quote!(key = ["a", "b"], on_conflict = "queue"), "needs one key"),
             (quote!(key = "k", on_conflict = "queue", shared), "one after the other"),
@@ -615,7 +622,7 @@ mod tests {
                     quote!(key = "k", compensate = self.undo()),
                     quote!(async fn ship(#receiver) -> R {}),
                 ),
-                "`self` mutably",
+                "cannot use `self`, because a `&mut` cannot be cloned",
             );
         }
     }

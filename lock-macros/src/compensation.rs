@@ -37,8 +37,9 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 Passing::Exclusive => errors.at(
                     name.span(),
                     format!(
-                        "`compensate` cannot use `{name}`, because the body borrows `{name}` mutably: pass the values \
-                         that `compensate` needs as separate parameters"
+                        "`compensate` cannot use `{name}`, because a `&mut` cannot be cloned, and the inputs of \
+                         `compensate` are cloned before the body starts: pass the values it needs as separate \
+                         parameters"
                     ),
                 ),
                 Passing::Shared | Passing::Owned if param.is_receiver() => {

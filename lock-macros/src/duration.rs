@@ -13,11 +13,13 @@ const EXAMPLES: &str = "write a duration such as \"250ms\", \"10s\" or \"1m 30s\
 /// Parses a duration, which must be above zero and at most 100 years. The error is the text of the
 /// compile error.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| explain(text, &error))?;
+    parse_with_advice(text, EXAMPLES)
+}
+
+fn parse_with_advice(text: &str, advice: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| explain(text, &error, advice))?;
     if duration.is_zero() {
-        return Err(format!(
-            "`{text}` is zero, but the duration must be positive: {EXAMPLES}"
-        ));
+        return Err(format!("the duration must be greater than zero: {advice}"));
     }
     if duration > MAX_DURATION {
         return Err(format!("`{text}` is too long: write at most \"100years\""));
@@ -27,10 +29,12 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
 
 /// Parses two durations, the smaller one first: `20ms..500ms`.
 pub(crate) fn parse_range(text: &str) -> Result<(Duration, Duration), String> {
+    let advice = "write two durations, as in \"20ms..500ms\"";
     let Some((min, max)) = text.split_once("..") else {
-        return Err(format!("`{text}` is not a range: write the bounds as \"20ms..500ms\""));
+        return Err(format!("`{text}` is not a range: {advice}"));
     };
-    let (min, max) = (parse(min.trim())?, parse(max.trim())?);
+    let min = parse_with_advice(min.trim(), advice)?;
+    let max = parse_with_advice(max.trim(), advice)?;
     if min > max {
         return Err(format!(
             "the bounds of `{text}` are in the wrong order: write \"{}..{}\"",
@@ -45,20 +49,22 @@ pub(crate) fn display(duration: Duration) -> String {
     humantime::format_duration(duration).to_string()
 }
 
-fn explain(text: &str, error: &humantime::DurationError) -> String {
+fn explain(text: &str, error: &humantime::DurationError, advice: &str) -> String {
     use humantime::DurationError as Error;
     match error {
-        Error::Empty => format!("the duration is empty: {EXAMPLES}"),
-        Error::NumberOverflow => format!("`{text}` is too long: write at most \"100years\""),
+        Error::Empty => format!("the duration is empty: {advice}"),
+        Error::NumberOverflow => {
+            format!("`{text}` is too long or too precise: use whole numbers, and at most \"100years\"")
+        }
         Error::UnknownUnit { unit, .. } if unit.is_empty() => {
-            format!("`{text}` lacks a unit of time: {EXAMPLES}")
+            format!("`{text}` lacks a unit of time: {advice}")
         }
         Error::UnknownUnit { unit, .. } => {
             format!(
                 "`{unit}` in `{text}` is not a unit of time; the units are ns, us, ms, s, m, h, days, weeks, months and years"
             )
         }
-        _ => format!("`{text}` is not a duration: {EXAMPLES}"),
+        _ => format!("`{text}` is not a duration: {advice}"),
     }
 }
 
@@ -80,7 +86,7 @@ mod tests {
     #[test]
     fn zero_is_rejected() {
         for text in ["0s", "0ms", "0", "0h 0m"] {
-            assert!(parse(text).unwrap_err().contains("is zero"), "{text}");
+            assert!(parse(text).unwrap_err().contains("greater than zero"), "{text}");
         }
     }
 
@@ -142,7 +148,7 @@ mod tests {
         assert!(parse_range("500ms..20ms").unwrap_err().contains("\"20ms..500ms\""));
         assert!(parse_range("..").is_err());
         assert!(parse_range("1s..").is_err());
-        assert!(parse_range("0s..1s").is_err());
+        assert!(parse_range("0s..1s").unwrap_err().contains("20ms..500ms"));
         assert!(parse_range("1s..2s..3s").is_err());
     }
 

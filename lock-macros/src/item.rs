@@ -72,7 +72,8 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
             None => {
                 errors.at(
                     sig.ident.span(),
-                    "`#[distributed_lock]` does not recognize the code that `#[async_trait]` generated for this method: move `#[distributed_lock]` and the body to a separate `async fn`, and call it from this method",
+                    "unsupported `#[async_trait]` expansion: move `#[distributed_lock]` and the body to a separate \
+                     `async fn`, and call it from this method",
                 );
                 return None;
             }
@@ -165,7 +166,7 @@ fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
         "an impl block" | "a trait" => ": put the attribute on each method that needs the lock",
         _ => ": put the attribute on the `async fn` that needs the lock",
     };
-    let message = format!("`#[distributed_lock]` only works on functions, but this is {kind}{hint}");
+    let message = format!("`#[distributed_lock]` only works on functions, not on {kind}{hint}");
     Some(syn::Error::new(span, message))
 }
 
@@ -186,7 +187,7 @@ fn item_keyword(rest: TokenStream) -> Option<(&'static str, Span)> {
             "macro_rules" => "a macro",
             "unsafe" | "pub" | "auto" | "default" => continue,
             "fn" | "async" => return None,
-            _ => "not a function",
+            _ => "this item",
         };
         return Some((kind, tree.span()));
     }

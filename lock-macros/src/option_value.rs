@@ -219,29 +219,30 @@ fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
 }
 
 pub(crate) fn attempts(name: &Ident, value: &Value) -> Result<u32, String> {
-    let example = "write the maximum number of attempts per job as a literal, such as `attempts = 20`";
-    number(name, value, example, "a job with 0 attempts would never run")
+    let expected = "a positive integer literal, as in `attempts = 20`";
+    number(name, value, expected, "a job with 0 attempts would never run")
 }
 
 pub(crate) fn permits(name: &Ident, value: &Value) -> Result<Permits, String> {
     match value {
         // syn parses `-1` as a unary expression, not as a literal.
         Value::Flag(_) | Value::Expr(Expr::Lit(_) | Expr::Unary(ExprUnary { op: UnOp::Neg(_), .. })) => {
-            let example = "write how many callers may hold the lock at the same time, as in `permits = 4`";
-            number(name, value, example, "a lock with 0 permits could never be acquired").map(Permits::Number)
+            let expected = "a number of at least 1: write how many callers may hold the lock at the same time, as in \
+                            `permits = 4`";
+            number(name, value, expected, "a lock with 0 permits could never be acquired").map(Permits::Number)
         }
         Value::Expr(expr) => Ok(Permits::Expression(expr.clone())),
     }
 }
 
 /// Parses a number of at least 1. `zero` is the error text that explains why 0 is not allowed.
-fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32, String> {
+fn number(name: &Ident, value: &Value, expected: &str, zero: &str) -> Result<u32, String> {
     let Some(Lit::Int(number)) = value.literal() else {
         return Err(match value.string() {
             Some(text) if text.parse::<u32>().is_ok() => {
                 format!("`{name}` needs a number without quotes: write `{name} = {text}`")
             }
-            _ => format!("`{name}` needs a number of at least 1: {example}"),
+            _ => format!("`{name}` needs {expected}"),
         });
     };
     if !number.suffix().is_empty() && number.suffix() != "u32" {
@@ -331,7 +332,6 @@ pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
 }
 
 pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
-    let example = format!("as in `{name} = refund(id, &reason)`");
     match value {
         Value::Expr(expr @ (Expr::Call(_) | Expr::MethodCall(_))) => Ok(expr.clone()),
         Value::Expr(Expr::Await(_)) => {
@@ -340,11 +340,11 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
         Value::Expr(Expr::Path(path)) => {
             let path = path.to_token_stream().to_string().replace(' ', "");
             Err(format!(
-                "`{path}` is not a call: write the call with its arguments, `{name} = {path}(&reason)`"
+                "`{path}` is not a call: write the call with its arguments, as in `{name} = {path}(...)`"
             ))
         }
         _ => Err(format!(
-            "`{name}` needs a call to an async function with the same return type as the locked function, {example}"
+            "`{name}` needs a call to an async function, as in `{name} = refund(id)`"
         )),
     }
 }

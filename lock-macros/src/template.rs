@@ -102,15 +102,15 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     }
     let malformed = |why: &str| {
         format!(
-            "`<{text}>` {why}: use a placeholder such as `<id>`, `<order.id>` or `<self.name()>` (no arguments), \
-             or build the key with `format!`"
+            "`<{text}>` {why}: write a parameter, a field or a method call without arguments, as in `<id>`, \
+             `<order.id>` or `<self.name()>`; for anything else, use `key = format!(...)`"
         )
     };
     let mut steps = text.split('.');
     let root = steps.next().unwrap_or_default();
     let root = match root.strip_suffix("()") {
         Some(_) => return Err(malformed("calls a free function, which a placeholder cannot do")),
-        None => name(root).ok_or_else(|| malformed(&not_a_name(root)))?,
+        None => name(root).ok_or_else(|| malformed(not_a_name(root)))?,
     };
     let mut accesses = Vec::new();
     for step in steps {
@@ -127,7 +127,7 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
                 .filter(|name| name != "self" && name != "await")
                 .map(Access::Field)
         };
-        accesses.push(access.ok_or_else(|| malformed(&not_a_name(step)))?);
+        accesses.push(access.ok_or_else(|| malformed(not_a_name(step)))?);
     }
     Ok(Placeholder {
         root,
@@ -136,11 +136,11 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     })
 }
 
-fn not_a_name(piece: &str) -> String {
+fn not_a_name(piece: &str) -> &'static str {
     if piece.is_empty() {
-        "is missing a name next to a `.`".to_owned()
+        "is missing a name next to a `.`"
     } else {
-        format!("has `{piece}` where a name is expected")
+        "is not a valid placeholder"
     }
 }
 
@@ -381,12 +381,12 @@ mod tests {
     }
 
     #[test]
-    fn error_shows_invalid_name() {
+    fn error_shows_invalid_placeholder() {
         for (text, expected) in [
             ("<a..b>", "is missing a name next to a `.`"),
             ("<a.>", "is missing a name next to a `.`"),
-            ("<a.1x>", "has `1x` where a name is expected"),
-            ("<a+b>", "has `a+b` where a name is expected"),
+            ("<a.1x>", "`<a.1x>` is not a valid placeholder"),
+            ("<a+b>", "`<a+b>` is not a valid placeholder"),
         ] {
             let problems = parse(text).expect_err(text);
             assert!(

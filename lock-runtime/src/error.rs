@@ -38,9 +38,9 @@ pub enum LockError {
     /// this call, the two wait for each other: commit first, or take the lock once around the whole
     /// transaction.
     #[error(
-        "lock `{key}` is held by {}{}; {}",
-        held_by(.holder.as_deref()),
+        "{}lock `{key}` is held by {}; {}",
         after_waiting(*.waited),
+        held_by(.holder.as_deref()),
         after_conflict(.holder.as_deref())
     )]
     #[non_exhaustive]
@@ -87,7 +87,7 @@ pub enum LockError {
     ///
     /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
     /// function and its lock. Put `#[distributed_lock]` above that macro.
-    #[error("lock `{key}` is already held by an outer call; {}", after_reentry(*.wants_more))]
+    #[error("lock `{key}` is already held by an outer call{}", after_reentry(*.wants_more))]
     #[non_exhaustive]
     Reentered {
         /// The requested lock.
@@ -101,7 +101,8 @@ pub enum LockError {
     /// the attribute. In a test, use [`set_default`](crate::LockManager::set_default), which
     /// applies only to the test's own thread.
     #[error(
-        "no lock manager is installed{}; call `LockManager::install` at startup, or `set_default` in a test",
+        "the request{} failed because no lock manager is installed; call `LockManager::install` at startup, or \
+         `set_default` in a test",
         for_key(.key.as_ref())
     )]
     #[non_exhaustive]
@@ -114,7 +115,7 @@ pub enum LockError {
     #[error("a lock manager is already installed; call `install` only once")]
     AlreadyInstalled,
     /// The key is empty, too long, or reserved for this library.
-    #[error("invalid lock key `{key}`: {reason}")]
+    #[error("{}: {reason}", invalid_key(.key))]
     #[non_exhaustive]
     InvalidKey {
         /// The key, truncated to 80 characters.
@@ -123,7 +124,7 @@ pub enum LockError {
         reason: String,
     },
     /// The URL of the backend is wrong.
-    #[error("invalid lock URL: {part}: {reason}")]
+    #[error("{}: {reason}", invalid_url(.part))]
     #[non_exhaustive]
     InvalidUrl {
         /// The part of the URL that is wrong: scheme, host, port, user, password, database, path, …
@@ -132,7 +133,7 @@ pub enum LockError {
         reason: String,
     },
     /// An option is out of range, or conflicts with another option.
-    #[error("invalid lock option `{option}`{}: {reason}", for_key(.key.as_ref()))]
+    #[error("{}{}: {reason}", invalid_option(.option), for_key(.key.as_ref()))]
     #[non_exhaustive]
     InvalidOption {
         /// The requested lock, if the error is about one.
@@ -144,7 +145,7 @@ pub enum LockError {
     },
     /// The backend already stores something other than a lock under this key. That value was not
     /// changed. Another program probably uses the key.
-    #[error("the backend key for lock `{key}` already holds non-lock data; use another key or namespace")]
+    #[error("the backend already stores other data under the name of lock `{key}`; use another key or namespace")]
     #[non_exhaustive]
     WrongType {
         /// The requested lock.
@@ -224,8 +225,8 @@ pub enum LockError {
     /// key.
     #[cfg(feature = "once")]
     #[error(
-        "the cached result of lock `{key}` cannot be read; if the call is safe to repeat, delete the result with \
-         `LockManager::forget`"
+        "an earlier call for lock `{key}` succeeded, but its cached result cannot be read (`LockManager::forget` lets \
+         the call run again)"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -253,9 +254,33 @@ pub enum LockError {
     },
 }
 
+fn invalid_key(key: &Key) -> String {
+    match key.as_str() {
+        "" => "invalid lock key".to_owned(),
+        key => format!("invalid lock key `{key}`"),
+    }
+}
+
+fn invalid_url(part: &str) -> String {
+    match part {
+        "URL" => "invalid lock URL".to_owned(),
+        "environment" | "service file" => format!("invalid PostgreSQL setting in the {part}"),
+        _ => format!("invalid {part} in the lock URL"),
+    }
+}
+
+/// Some of these errors are about a call, so the user has written no option of that name.
+fn invalid_option(option: &str) -> String {
+    match option {
+        "tie" => "cannot tie the transaction".to_owned(),
+        "commit_with" | "with_result" | "PreparedJob::new" => format!("invalid call to `{option}`"),
+        _ => format!("invalid lock option `{option}`"),
+    }
+}
+
 fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.and_then(Holder::open_tie).is_some() {
-        "commit that transaction first, or retry later"
+        "retry later, or commit that transaction first if this code opened it"
     } else {
         "retry later, or let the call wait longer (see `on_conflict` and `wait`)"
     }
@@ -263,9 +288,10 @@ fn after_conflict(holder: Option<&Holder>) -> &'static str {
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "lock all the keys exclusively in the outer call, and add `reentrant` to the inner call"
+        ", but the inner call needs more keys or exclusive access; take those locks in the outer call, and make the \
+         inner call `reentrant`"
     } else {
-        "use another key, or add `reentrant` to the inner call if it does not use `once`"
+        ", so waiting would deadlock; use another key, or make the inner call `reentrant` (which rules out `once`)"
     }
 }
 
@@ -484,7 +510,7 @@ fn held_by(holder: Option<&Holder>) -> String {
 fn after_waiting(waited: Duration) -> String {
     match whole_millis(waited) {
         Duration::ZERO => String::new(),
-        waited => format!(" (waited {waited:?})"),
+        waited => format!("gave up after {waited:?}: "),
     }
 }
 
@@ -514,7 +540,7 @@ pub enum LostReason {
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Expired => "its ttl ran out",
+            Self::Expired => "its ttl ran out before it was renewed",
             Self::Taken => "another caller now holds the lock",
             Self::Missing => "its key is gone from the server",
             Self::MaxHold => "`max_hold` was exceeded",
@@ -543,8 +569,8 @@ mod tests {
     #[test]
     fn conflict_shows_wait_time_only_after_waiting() {
         let text = |waited| LockError::held_by(&Key::from("a").into(), waited, None).to_string();
-        assert!(text(Duration::from_micros(900)).contains("another caller; retry"));
-        assert!(text(Duration::from_micros(40_900)).contains("another caller (waited 40ms); retry"));
+        assert!(text(Duration::from_micros(900)).starts_with("lock `a` is held by another caller; retry"));
+        assert!(text(Duration::from_micros(40_900)).starts_with("gave up after 40ms: lock `a` is held by"));
     }
 
     #[test]

@@ -133,7 +133,8 @@ impl LockGuard {
             ReleaseOutcome::Released => Ok(()),
             ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
             ReleaseOutcome::Failed(mut failure) => {
-                failure.reason += " (only the release failed, and the lock will expire within its ttl)";
+                let what = "could not confirm the release (the lock expires within its ttl at the latest): ";
+                failure.reason.insert_str(0, what);
                 Err(failure.into_lock_error(lease.key()))
             }
         }

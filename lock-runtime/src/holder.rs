@@ -85,18 +85,18 @@ impl OpenTie {
     /// Names the transaction's process, or says where to look for it.
     pub fn process(&self) -> String {
         match self.pid {
-            Some(pid) => format!("pid {pid}"),
-            None => "see `pg_stat_activity` and `pg_prepared_xacts`".to_owned(),
+            Some(pid) => format!("PostgreSQL pid {pid}"),
+            None => "listed in `pg_stat_activity` or `pg_prepared_xacts`".to_owned(),
         }
     }
 
     fn describe(&self) -> String {
         let process = self.process();
         format!(
-            "an open tied transaction ({process}) from `{}` in `{}`, although the lease ended {:?} ago",
+            "a tied transaction that is still open {:?} after its lease ended ({process}, from `{}` in `{}`)",
+            self.overdue,
             self.owner(),
-            self.function(),
-            self.overdue
+            self.function()
         )
     }
 }
@@ -399,7 +399,7 @@ impl Holder {
             (owner, function) => format!("`{owner}` in `{function}`"),
         };
         if let Some(permits) = permits_of(&self.lock.value) {
-            owner += &format!(" (with one of {permits} permits)");
+            owner += &format!(" (with `permits = {permits}`)");
         }
         match self.lock.remaining {
             None => format!("{owner} and has no ttl"),
@@ -478,7 +478,7 @@ mod tests {
             value.mode = mode;
             holder(&value.text()).describe()
         };
-        assert!(describe(LockMode::Permits(2)).contains("`shop::ship` (with one of 2 permits)"));
+        assert!(describe(LockMode::Permits(2)).contains("`shop::ship` (with `permits = 2`)"));
         assert!(!describe(LockMode::Shared).contains("permits"));
         assert!(!describe(LockMode::Exclusive).contains("permits"));
     }

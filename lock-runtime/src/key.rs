@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn empty_key_is_rejected() {
         let error = Key::new("").unwrap_err();
-        assert!(error.to_string().contains("it is empty"), "{error}");
+        assert!(error.to_string().contains("the key is empty"), "{error}");
     }
 
     #[test]

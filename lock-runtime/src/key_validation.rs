@@ -28,13 +28,13 @@ impl Key {
 
     pub(crate) fn check(&self) -> Result<(), LockError> {
         let reason = match self.as_str().len() {
-            0 => "it is empty; a key needs at least one character".to_owned(),
+            0 => "the key is empty".to_owned(),
             1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
                 "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
             ),
             1..=MAX_KEY_BYTES => return Ok(()),
             length => format!(
-                "the key is {length} bytes long after percent-encoding, but the limit is {MAX_KEY_BYTES}; use a \
+                "the key is too long ({length} bytes including any percent-encoding, limit {MAX_KEY_BYTES}); use a \
                  shorter identifier or a hash"
             ),
         };
@@ -46,7 +46,7 @@ impl Key {
 impl Keys {
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if self.all().is_empty() {
-            let reason = "the list of keys is empty; pass at least one key to `lock_all`".to_owned();
+            let reason = "`lock_all` needs at least one key".to_owned();
             return Err(LockError::InvalidKey {
                 key: Key::empty(),
                 reason,

@@ -239,11 +239,11 @@ impl CallOptions {
     /// if the backend is unavailable.
     pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
         let one_at_a_time = "this option would let runs of a periodic job overlap";
-        let once_per_period = "a periodic job already runs once per tick";
+        let once_per_period = "a periodic job runs once per tick without this option";
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
             ("lock_all", keys.are_several(), "a periodic job must have a single key"),
-            ("wait", has_wait, "a periodic job always waits indefinitely"),
+            ("wait", has_wait, "a periodic job does its own waiting and retrying"),
             ("hold_at_least", self.hold_at_least.is_some(), once_per_period),
             ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
             ("reentrant", self.reentrant, one_at_a_time),
@@ -251,7 +251,10 @@ impl CallOptions {
             ("permits", self.permits > Some(1), one_at_a_time),
         ];
         if let Some((option, _, reason)) = contradictions.into_iter().find(|(_, is_set, _)| *is_set) {
-            let reason = format!("{reason}; remove `{option}`");
+            let reason = match option {
+                "lock_all" => format!("{reason}; use `lock` instead of `lock_all`"),
+                _ => format!("{reason}; remove `{option}`"),
+            };
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
         (self.on_conflict, self.stopped_by, self.permits) = (OnConflict::Skip, StoppedBy::Library, None);
@@ -438,10 +441,7 @@ impl ResolvedOptions {
         }
         let (min, max) = options.backoff;
         if min.is_zero() || min > max {
-            let reason = format!(
-                "the range is {min:?}..{max:?}, but the minimum must be greater than zero and no \
-                greater than the maximum"
-            );
+            let reason = format!("the range {min:?}..{max:?} must start above zero and have the smaller bound first");
             return Err(invalid("backoff", &reason));
         }
         let mode = options.mode().map_err(|reason| invalid("permits", reason))?;

@@ -365,8 +365,7 @@ impl LockRequest {
     }
 
     pub(crate) fn refuse_attempts(&self) -> Result<(), LockError> {
-        let reason = "only `every` and `cron` support `attempts`; remove `attempts` (to make `acquire` or `run` \
-            retry for longer, set `wait`)";
+        let reason = "only periodic jobs support this option; remove it, or use `wait` to wait longer for the lock";
         let refuse = |_| Err(LockError::invalid_option(Some(self.keys.first()), "attempts", reason));
         self.attempts.map_or(Ok(()), refuse)
     }

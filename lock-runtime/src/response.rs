@@ -81,7 +81,7 @@ impl LockError {
             Kind::Unavailable => "service unavailable",
             Kind::InvalidKey => "an identifier in the request is too long or invalid",
             #[cfg(feature = "once")]
-            Kind::Mismatch => "the idempotency key was used for a different request",
+            Kind::Mismatch => "the idempotency key was already used for a different request",
             Kind::Internal => {
                 let error = crate::error::with_sources(self);
                 tracing::error!(error, "request failed with a lock error");

@@ -494,7 +494,7 @@ fn exit_code_distinguishes_bad_arguments_from_unreachable_server() {
         ("redis://127.0.0.1:1", 3, "127.0.0.1:1"),
         ("memory://", 2, "inside one process"),
         ("", 2, "--url"),
-        ("127.0.0.1:6379", 2, "invalid lock URL"),
+        ("127.0.0.1:6379", 2, "invalid scheme in the lock URL"),
     ] {
         let output = run(url, &["list"]);
         assert_eq!(output.code, code, "{output:?}");

@@ -305,7 +305,7 @@ async fn page_marks_data_stale_during_outage() {
     until_shown(page, "Held: 0").await;
     assert!(!text(page).await.contains("This data is stale"));
     server.kill();
-    until_shown(page, "This data is stale. lock backend unavailable").await;
+    until_shown(page, "This data is stale: lock backend unavailable").await;
     server.restart();
     until_gone(page, "This data is stale").await;
 }

@@ -283,12 +283,12 @@ async fn show_and_release_report_open_tied_transaction() {
     let guard = locks.lock("a").ttl(DAY).acquire().await.unwrap();
     let (transaction, pid) = tied_transaction(url, guard.lease()).await;
     assert_eq!(shown(url, "a")["status"], "held");
-    let named = format!("an open tied transaction (pid {pid})");
+    let named = format!("an open tied transaction (PostgreSQL pid {pid})");
     // `release` must name the transaction both before and after the lease has ended.
     for _ in 0..2 {
         let output = run(url, &["release", "a", "--yes"]);
         assert!(
-            output.code == 1 && output.line("holds the lock until").contains(&named),
+            output.code == 1 && output.line("is still held").contains(&named),
             "{output:?}"
         );
     }

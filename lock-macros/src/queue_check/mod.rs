@@ -128,7 +128,7 @@ fn check_is_not_generic(item: &Item, errors: &mut Errors) {
         let (what, instead) = match param {
             GenericParam::Lifetime(_) => ("lifetime", "remove the lifetime, and give the parameters owned types"),
             GenericParam::Type(_) => ("type parameter", "write a concrete type"),
-            GenericParam::Const(_) => ("const parameter", "use a function parameter or a constant instead"),
+            GenericParam::Const(_) => ("const parameter", "pass the value as an ordinary argument"),
         };
         let message =
             format!("{QUEUE} does not allow a generic function, because a job cannot store a {what}: {instead}");
@@ -204,7 +204,7 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
 
 /// Returns the `T` in a `#[state]` parameter of type `&T`. Any other type is an error.
 fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
-    let shared = "a `#[state]` value is shared between jobs";
+    let shared = "a `#[state]` value is borrowed from the worker and shared between jobs";
     let Type::Reference(reference) = ungrouped(ty) else {
         let owned = owned(ungrouped(ty));
         let message = format!("{shared}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`");
@@ -239,8 +239,8 @@ fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
         let elem = ungrouped(&reference.elem);
         let owned = owned(elem);
         let message = format!(
-            "{QUEUE} cannot store a reference in a job: write `{pat}: {owned}`. For a shared value such as a \
-             connection pool, write `#[state] {pat}: &{owned}`"
+            "cannot store a reference in a job: write `{pat}: {owned}` to store the value, or \
+             `#[state] {pat}: &{owned}` if the worker provides it (such as a connection pool)"
         );
         return Err(syn::Error::new_spanned(ty, message));
     }

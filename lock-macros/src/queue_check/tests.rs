@@ -152,10 +152,10 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
         (quote!(attempts = 99999999999999999999), "at most 4294967295"),
         (quote!(attempts = "5"), "write `attempts = 5`"),
         (quote!(attempts = 5s), "write `attempts = 5`"),
-        (quote!(attempts = -5), "a number of at least 1"),
-        (quote!(attempts = 1.5), "a number of at least 1"),
-        (quote!(attempts), "a number of at least 1"),
-        (quote!(delay = "0s"), "is zero"),
+        (quote!(attempts = -5), "a positive integer literal"),
+        (quote!(attempts = 1.5), "a positive integer literal"),
+        (quote!(attempts), "a positive integer literal"),
+        (quote!(delay = "0s"), "must be greater than zero"),
         (quote!(delay = "101years"), "at most \"100years\""),
         (quote!(delay = 5), "`delay` needs a duration"),
     ] {
@@ -166,11 +166,12 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
     }
     one(
         &on(quote!(key = "k", on_conflict = "retry", delay = "1s"), ship()),
-        "`delay` has no effect with `on_conflict = \"retry\"`, which never enqueues a job: write `on_conflict = \"queue\"`",
+        "`delay` only applies to queued jobs, so it has no effect with `on_conflict = \"retry\"`: write \
+         `on_conflict = \"queue\"`",
     );
     one(
         &on(quote!(key = "k", attempts = 3), ship()),
-        "`attempts` has no effect with the default `on_conflict = \"fail\"`",
+        "`attempts` only applies to queued jobs, so it has no effect with the default `on_conflict = \"fail\"`",
     );
 }
 
@@ -252,7 +253,7 @@ fn job_arguments_must_be_named_and_owned() {
     one(&parameters(quote!(_: u8)), "replace `_` with a name");
     one(
         &parameters(quote!(a: &str)),
-        "write `a: String`. For a shared value such as a connection pool, write `#[state] a: &String`",
+        "write `a: String` to store the value, or `#[state] a: &String` if the worker provides it",
     );
     one(&parameters(quote!(a: &'static [Vec<u8>])), "write `a: Vec<Vec<u8>>`");
     one(
@@ -261,7 +262,7 @@ fn job_arguments_must_be_named_and_owned() {
     );
     one(
         &parameters(quote!(a: &dyn X)),
-        "write `#[state] a: &std::sync::Arc<dyn X>`",
+        "or `#[state] a: &std::sync::Arc<dyn X>`",
     );
     one(&parameters(quote!(a: Option<&str>)), "cannot store borrowed data");
     one(&parameters(quote!(a: Cow<'_, str>)), "cannot store borrowed data");

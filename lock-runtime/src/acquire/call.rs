@@ -624,16 +624,16 @@ impl<'a> Call<'a> {
     }
 
     fn interrupted(&self) -> LockError {
-        let reason = "the lock manager's background task in this process has stopped; look for an earlier panic, \
-                      or check whether its Tokio runtime was shut down";
+        let reason = "the lock manager's background task has stopped, because it panicked or its Tokio runtime was \
+            shut down";
         LockError::backend(Some(self.keys.first().clone()), reason, None)
     }
 
     fn late_grant(&self) -> BackendError {
         let ttl = whole_millis(self.options.lease.ttl);
         BackendError::unknown(format!(
-            "too much of the {ttl:?} lease had elapsed before the call could start; increase `ttl`, or check for a \
-             slow connection or a blocked thread"
+            "the lock was granted, but too little of its {ttl:?} ttl was left to use it; increase `ttl`, or check for \
+             a slow connection or a blocked thread"
         ))
     }
 }

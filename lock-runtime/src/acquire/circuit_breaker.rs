@@ -63,7 +63,7 @@ impl Acquirer {
         let (lasted, probes) = (now.since(outage.since), outage.probes_due(now));
         outage.last_call = now;
         let reason = format!(
-            "this request was not sent, because earlier requests have been failing for {} s (last error: {})",
+            "not attempted, because requests have been failing for {} s; last error: {}",
             lasted.as_secs(),
             outage.reason
         );

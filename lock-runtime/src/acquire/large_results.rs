@@ -81,6 +81,6 @@ impl Acquirer {
 
 fn too_slow() -> BackendError {
     BackendError::transient(
-        "the cached result is large and did not arrive in time; return a smaller result, or check the network",
+        "timed out fetching the large result that `once` cached; return a smaller result, or check the network",
     )
 }

@@ -201,8 +201,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         // which the late release cannot affect.
         taken.steps = steps;
         return Err(BackendError::transient(
-            "the server did not confirm the release of a partially acquired multi-key lock; check the server's load \
-             and the network",
+            "one of the call's keys was busy, and the server did not confirm the release of the others; check the \
+             server's load and the network",
         ));
     }
     outcome
@@ -239,8 +239,8 @@ async fn collect_round(
         release::give_up(&acquirer.active_leases, step.clone(), ttl);
     }
     replies.extend(round.collect::<Vec<_>>().await);
-    let reason = "the server for one of the keys was too slow to reply, so the call released the locks it had already \
-                  acquired; check the load on the servers";
+    let reason = "the call locks several keys, and the server for one of them replied too slowly; check the load on \
+                  the servers";
     replies.extend(
         given_up
             .into_iter()

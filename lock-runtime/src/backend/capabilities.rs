@@ -64,12 +64,12 @@ impl Capabilities {
     }
 
     pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleStore>, LockError> {
-        require(self.schedules.as_ref(), Some(key), "`every`")
+        require(self.schedules.as_ref(), Some(key), "`every` or `cron`")
     }
 
     pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {
         let holders = self.has_shared_holders.then_some(());
-        require(holders, Some(key), "`shared` and `permits`")
+        require(holders, Some(key), "`shared` or `permits`")
     }
 
     pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
@@ -90,8 +90,8 @@ impl Capabilities {
 
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
         if !self.has_transactions {
-            let backends = "the `postgres://` URL of the database that runs the transaction";
-            return Err(unsupported(Some(key), "tied transactions and `PreparedJob`", backends));
+            let backends = "a `LockManager` connected to the transaction's PostgreSQL database";
+            return Err(unsupported(Some(key), "tied transactions or `PreparedJob`", backends));
         }
         Ok(())
     }

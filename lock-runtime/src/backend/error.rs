@@ -35,7 +35,7 @@ impl BackendError {
     /// confirmed yet. This is not reported as a conflict, because a call with
     /// `on_conflict = "skip"` would then be skipped although nobody is running the body.
     pub(super) fn releasing() -> Self {
-        let reason = "this process is still releasing the lock after an earlier call, and the server has not confirmed the release yet; try again shortly";
+        let reason = "the server has not yet confirmed an earlier call's release of this lock; try again shortly";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 
@@ -125,13 +125,15 @@ pub(crate) enum Applied {
     Unknown,
 }
 
-/// Formats `error` as a suffix for an error message: ` (error)` for an OS error, otherwise
-/// ` (cause: error)`. [`LockError::backend`] removes the first form from the message, so an OS
-/// error appears only as the source of the `LockError`.
-pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+/// Adds `error` to a message of the form "problem; advice", before the advice.
+///
+/// An OS error is written as ` (error)`, which [`LockError::backend`] removes again, so it appears
+/// only as the source of the `LockError`.
+pub(crate) fn with_cause(message: &str, error: &(dyn Error + 'static)) -> String {
+    let (problem, advice) = message.split_at(message.find("; ").unwrap_or(message.len()));
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
-        Some(_) => format!(" ({error})"),
-        None => format!(" (cause: {error})"),
+        Some(_) => format!("{problem} ({error}){advice}"),
+        None => format!("{problem} (cause: {error}){advice}"),
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) use self::claim::{Claim, OwnerToken};
 #[cfg(feature = "postgres")]
 use self::error::retry_transient_if;
 pub(crate) use self::error::{
-    Applied, BackendError, BackendErrorKind, BackendResult, cause, invalid, retry_transient, runtime_ended,
+    Applied, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
 };
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;

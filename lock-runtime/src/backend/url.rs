@@ -174,7 +174,7 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
 fn missing_feature(server: &str, feature: &str) -> LockError {
     invalid(
         "scheme",
-        format!("{server} support is not enabled; run `cargo add lock-runtime --features {feature}`"),
+        format!("{server} URLs need the `{feature}` cargo feature; run `cargo add lock-runtime --features {feature}`"),
     )
 }
 
@@ -185,7 +185,7 @@ fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>
     }
     if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
         return Err(invalid(
-            "path",
+            "URL",
             "a `memory://` URL cannot have a path, a port or a query; write `memory://` or `memory://name`",
         ));
     }
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(part("redis://localhost/?timeout=3"), "query");
         assert_eq!(part("rediss://localhost/#insecure"), "fragment");
         assert_eq!(part("unix://"), "path");
-        assert_eq!(part("memory://name/path"), "path");
+        assert_eq!(part("memory://name/path"), "URL");
     }
 
     #[test]

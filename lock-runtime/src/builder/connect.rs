@@ -53,8 +53,8 @@ impl LockManagerBuilder {
             return Err(invalid("owner", reason));
         }
         if !has_complete_hash_tag(&self.settings.namespace) {
-            let reason = "the Redis Cluster hash tag is empty or has no closing `}`; write a complete tag, as in \
-                `{shop}:`, or remove the `{`";
+            let reason = "the namespace has an unclosed `{` or an empty `{}`; remove it, or write a complete Redis \
+                Cluster hash tag, as in `{shop}:`";
             return Err(invalid("namespace", reason));
         }
         let Some(address) = self.address else {
@@ -114,7 +114,7 @@ impl LockManagerBuilder {
             backend.check(CONNECT_TIMEOUT).await
         };
         let checked = unconstrained(background.spawn(check.with_current_subscriber())).await;
-        let interrupted = "the connection attempt was interrupted; retry it";
+        let interrupted = "the background task that connects to the backend stopped";
         checked.map_err(|error| LockError::backend(None, interrupted, Some(error.into())))??;
         Ok(manager)
     }

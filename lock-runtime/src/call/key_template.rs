@@ -91,7 +91,7 @@ pub fn key<K: IntoKey>(key: K) -> Key {
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
     note = "pass the manager itself, as in `manager = self.locks`",
-    note = "for a manager inside a web framework's `State` or `Data`, write `manager = *locks`",
+    note = "if the value is a `State<LockManager>` or `Data<LockManager>`, dereference it, as in `manager = *state`",
     note = "to pass your own type, implement `AsRef<lock_runtime::LockManager>` for it"
 )]
 pub trait ManagerRef {

@@ -39,7 +39,7 @@ impl<T> Skipped for Option<T> {
 
 /// A return type that can carry a [`LockError`]: `Result<T, E>` where `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<T, E>` where `E: From<lock_runtime::LockError>`, for example `Result<{Self}, lock_runtime::LockError>`"
 )]
@@ -56,7 +56,7 @@ impl<T, E: CarriesLockError> Lockable for Result<T, E> {
 
 /// A return type that can also represent a skipped call: `Result<T, E>` where `T: Skipped`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<(), E>` or `Result<Option<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
@@ -101,7 +101,7 @@ impl<E: From<LockError>> CarriesLockError for E {
 /// Lets generic code treat a function's return type as a `Result<T, E>`. Unlike [`Lockable`], it
 /// does not require `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry an error",
     note = "write `Result<T, E>`, where `E` is the return type of the function in `error = …`"
 )]
@@ -139,7 +139,7 @@ impl<T, E> Fallible for Result<T, E> {
 /// The return type of a function that sets both `on_conflict = "skip"` and `error = …`:
 /// `Result<T, E>` with `T: Skipped` and any `E`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry an error",
     note = "write `Result<(), E>` or `Result<Option<T>, E>`, where `E` is the return type of the function in `error = …`"
 )]

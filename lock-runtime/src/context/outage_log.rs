@@ -95,7 +95,8 @@ impl ManagerContext {
                     acquires,
                     key,
                     reason,
-                    "the lock backend is still unavailable; lease renewals are retried until the leases expire"
+                    "the lock backend is still unavailable; any held locks will be lost unless it recovers within \
+                     their ttl"
                 );
             } else {
                 warn!(
@@ -104,7 +105,7 @@ impl ManagerContext {
                     acquires,
                     key,
                     reason,
-                    "the lock backend is unavailable; lease renewals are retried until the leases expire"
+                    "the lock backend is unavailable; any held locks will be lost unless it recovers within their ttl"
                 );
             }
         });

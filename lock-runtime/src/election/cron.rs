@@ -82,12 +82,10 @@ impl Calendar {
         let parser = CronParser::builder()
             .year(Year::Disallowed)
             .fixed_time_rule(FixedTimeRule::All);
-        let cron = parser.build().parse(fields).map_err(|error| {
-            format!(
-                "{text:?} is not a cron expression ({error}); write five fields, as in `0 6 * * MON-FRI`, or six \
-                 with seconds first"
-            )
-        })?;
+        let cron = parser
+            .build()
+            .parse(fields)
+            .map_err(|error| format!("cannot parse {text:?} as `[second] minute hour day month weekday`: {error}"))?;
         let calendar = Self { cron, time_zone };
         let never = || format!("{text:?} never occurs; check its day and month");
         calendar.around(0).map(|_| calendar).ok_or_else(never)

@@ -37,7 +37,10 @@ const RON_FIELD: &str = "$ron";
 
 /// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
-    let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
+    let checked = |text: Box<RawValue>| {
+        let found = read_back(text.get()).map_err(|error| format!("deserialization failed: {error}"))?;
+        Ok::<_, EncodingError>((found, text))
+    };
     let as_json = || match to_raw_value(&value)? {
         text if is_ron(text.get()) => {
             Err(format!("the value's first field is named `{RON_FIELD}`, which is reserved").into())
@@ -59,13 +62,9 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
         (_, Ok((found, text))) if found == expected || is_intact(&found) => Ok(text),
         (Ok((found, text)), Err(_)) if is_intact(&found) => Ok(text),
-        (json, ron) => {
-            let [json, ron] = [json, ron].map(|read| {
-                read.err()
-                    .unwrap_or_else(|| "the deserialized value differs from the original".into())
-            });
-            Err(format!("the value cannot be stored as JSON ({json}) or as RON ({ron})").into())
-        }
+        (Ok(_), _) | (_, Ok(_)) => Err("the deserialized value differs from the original".into()),
+        // Users do not choose RON, so only the JSON error means something to them.
+        (Err(error), Err(_)) => Err(error),
     }
 }
 

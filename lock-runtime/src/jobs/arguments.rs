@@ -13,7 +13,7 @@ use crate::encoding::{self, EncodingError, Fields};
 #[diagnostic::on_unimplemented(
     message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
-    note = "for your own type: add `#[derive(serde::Serialize, serde::Deserialize)]` to `{Self}` and its field types",
+    note = "for a type that you define: add `#[derive(serde::Serialize, serde::Deserialize)]` to its definition",
     note = "for a type from another crate: enable that crate's `serde` feature",
     note = "for a value that the worker provides, such as a connection or a client: write `#[state] name: &{Self}`"
 )]

@@ -109,10 +109,11 @@ impl JobRun {
         if self.0.started.load(Ordering::Acquire) {
             return self.set_report(RunReport::Ended(output));
         }
-        let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
+        let returned = output.err().map(|error| format!("; the call returned: {error}"));
+        let returned = returned.unwrap_or_default();
         self.set_report(RunReport::Ended(Err(format!(
-            "the job's function did not run in the worker's task{instead}; check whether another attribute skips the \
-             function or spawns it in a new task"
+            "the worker cannot tell whether the job ran, because another macro on its function returned early or \
+             spawned a task; move that macro to an inner function{returned}"
         ))));
     }
 

@@ -120,8 +120,8 @@ pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
 fn not_one_call() -> LockError {
     LockError::invalid_option(
         None,
-        "on_conflict",
-        "`PreparedJob::new` takes exactly one direct call to a function with `on_conflict = \"queue\"`, as in \
-         `PreparedJob::new(send_mail(id))`; move any other `.await` out of the argument",
+        "PreparedJob::new",
+        "expected one call to a function with `on_conflict = \"queue\"` and no other `.await`, as in \
+         `PreparedJob::new(send_mail(id))`",
     )
 }

@@ -94,7 +94,7 @@ impl<T> Outcome<T> {
 /// The return types for `on_conflict = "queue"`: `Result<T, E>` where `T: Queued` and
 /// `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<(), E>` or `Result<Outcome<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
@@ -142,7 +142,7 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
 /// The return types for `on_conflict = "queue"` with `error = …`: `Result<T, E>` where `T: Queued`,
 /// with any `E`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
+    message = "a function with #[distributed_lock] must return `std::result::Result`, not `{Self}`",
     label = "this type cannot carry an error",
     note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is the return type of the function in \
             `error = …`"

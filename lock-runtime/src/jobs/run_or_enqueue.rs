@@ -150,7 +150,7 @@ impl<R> JobCall<R> {
             return Err(LockError::invalid_option(
                 self.inner.requested_key(),
                 "delay",
-                format!("{delay:?} is out of bounds; use a duration greater than zero and at most 100 years"),
+                format!("must be greater than zero and at most 100 years, but is {delay:?}"),
             ));
         }
         Ok(())

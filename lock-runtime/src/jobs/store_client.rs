@@ -84,8 +84,8 @@ impl JobStoreClient {
         ended.map_err(|error| BackendError {
             kind: BackendErrorKind::Permanent,
             applied: Applied::Unknown,
-            reason: "the job queue's background task in this process has stopped; look for an earlier panic, or \
-                     check whether its Tokio runtime was shut down"
+            reason: "the job queue's background task has stopped, because it panicked or its Tokio runtime was \
+                shut down"
                 .to_owned(),
             source: Some(error.into()),
         })?

@@ -143,7 +143,7 @@ pub(super) fn evicted(dead_letters: u64) {
 }
 
 pub(super) fn state_missing(missing: &str) {
-    warn!("{missing}. The function's jobs become dead letters after an hour unless another worker can run them");
+    warn!("some jobs will become dead letters after an hour unless another worker can run them: {missing}");
 }
 
 /// Warns that this worker cannot run a job of `function`. Called once per function.
@@ -163,12 +163,15 @@ pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        error!(%error, "a worker panicked outside of the body, and the job may run again; please report this bug");
+        error!(
+            %error,
+            "a job's task panicked in lock-runtime, not in your function; the job may run again. Please report this bug"
+        );
     }
 }
 
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    text.unwrap_or_else(|| "the panic has no message".to_owned())
+    text.unwrap_or_else(|| "the job panicked without a message".to_owned())
 }

@@ -46,7 +46,7 @@ impl FromStr for Ticket {
 
 /// The error for a string that is not a valid [`Ticket`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid job ticket: expected a UUID such as `67e55044-10b1-426f-9247-bb680e5fe0c8` ({0})")]
+#[error("invalid job ticket: expected a UUID")]
 pub struct InvalidTicket(#[source] uuid::Error);
 
 impl Serialize for Ticket {

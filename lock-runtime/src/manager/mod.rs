@@ -484,14 +484,9 @@ impl ManagerInner {
             return Ok(Cow::Borrowed(acquirer));
         }
         let background = BackgroundRuntime::on_own_thread().map_err(|error| {
-            LockError::backend(
-                Some(key.clone()),
-                format!(
-                    "could not start the lease renewal thread ({error}); check the process's limits on threads, \
-                    open files and memory"
-                ),
-                Some(error.into()),
-            )
+            let reason = "this process could not start the lease renewal thread, perhaps because of its limits on \
+                threads, open files or memory";
+            LockError::backend(Some(key.clone()), reason, Some(error.into()))
         })?;
         // Two callers may race here. The loser's runtime is dropped, which stops its thread.
         Ok(Cow::Borrowed(self.background.get_or_init(|| new(background))))

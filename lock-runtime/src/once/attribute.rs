@@ -19,7 +19,8 @@ use crate::once::record::{Fingerprint, Function, ResultSpec};
 #[diagnostic::on_unimplemented(
     message = "a result of type `{Self}` cannot be cached",
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
-    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on your own types in `{Self}`, or return `Result<(), E>` if callers do not need the value"
+    note = "for a type that you define: add `#[derive(serde::Serialize, serde::Deserialize)]` to its definition",
+    note = "if callers do not need the value: return `Result<(), E>`"
 )]
 pub trait Cacheable: Sized {
     #[doc(hidden)]

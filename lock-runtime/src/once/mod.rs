@@ -132,7 +132,7 @@ impl LockManager {
 
 fn check_once(key: &Key, result_ttl: Duration) -> Result<(), LockError> {
     if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-        let reason = format!("{result_ttl:?} is out of bounds; use a duration greater than zero and at most 100 years");
+        let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
         return Err(LockError::invalid_option(Some(key), "once", reason));
     }
     Ok(())

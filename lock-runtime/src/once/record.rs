@@ -124,7 +124,7 @@ impl ResultSpec {
             None => {
                 let error: String = field(&fields, "error").unwrap_or_default();
                 Err(unreadable(
-                    format!("an earlier call succeeded, but its value could not be stored: {error}").into(),
+                    format!("the value failed to round-trip through serde: {error}").into(),
                 ))
             }
         }
@@ -139,8 +139,8 @@ impl ResultSpec {
                 .any(|former| *former == path || *former == qualified);
             if !is_former && qualified != own.qualified_path() {
                 return Some(format!(
-                    "another function, `{qualified}`, used the same key; give each function its own key, or add \
-                     `formerly = \"{path}\"` if you renamed the function"
+                    "it was cached by `{qualified}`; give each function its own key, or add `formerly = \"{path}\"` if \
+                     that is this function's old name"
                 ));
             }
         }

@@ -102,9 +102,10 @@ impl LockRequest {
             ("lock_all", self.keys.are_several()),
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
-            let reason = format!(
-                "`run_once` needs its own exclusive lock on a single key; remove `{option}`, or use `run` instead"
-            );
+            let reason = match option {
+                "lock_all" => "`run_once` needs a single key; use `lock` instead of `lock_all`".to_owned(),
+                _ => format!("`run_once` needs its own exclusive lock; remove `{option}`, or use `run` instead"),
+            };
             return Err(LockError::invalid_option(Some(&key), option, reason));
         }
         let result_codec = result_codec::<Result<T, E>, T>();

@@ -54,14 +54,16 @@ impl Tie {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] outside of a locked body, and the errors of [`Lease::tie`].
+    /// - [`LockError::InvalidOption`] outside of a locked body, or if the call's `keys` is empty.
+    ///   If you hold a guard, use `guard.lease().tie()` instead.
+    /// - The errors of [`Lease::tie`].
     pub fn current() -> Result<Self, LockError> {
         let outside = || {
             LockError::invalid_option(
                 None,
                 "tie",
-                "this task is outside of a locked body, or `keys` is empty; begin the transaction in the annotated \
-                 function (not in a spawned task), or use `guard.lease().tie()`",
+                "this task has no current lock; begin the transaction in the locked function itself, not in its \
+                 caller or a spawned task",
             )
         };
         current().ok_or_else(outside)?.tie()
@@ -111,14 +113,14 @@ impl Tie {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
         let Some(pending) = self.lease.inner().result.get() else {
             return Err(invalid(
-                "the function that holds this lock has no `once` option; add `once`, or tie the transaction in an \
-                 outer function that has `once`"
+                "the lock was acquired without `once`, so it cannot cache a result; add `once`, or commit without \
+                 a result"
                     .to_owned(),
             ));
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
             invalid(format!(
-                "{error}; the value must have the same type that the function returns in `Ok`"
+                "the value does not match the function's `Ok` type, or does not round-trip through serde: {error}"
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));

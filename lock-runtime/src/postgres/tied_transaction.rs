@@ -328,7 +328,7 @@ async fn explain(error: Error, tie: &Tie) -> Error {
         Ok(()) => ours(LockError::invalid_option(
             Some(tie.lease.key()),
             "tie",
-            "the transaction and the locks are in different databases; build the manager from the same pool with \
+            "the locks are in a different database; build the manager from the transaction's pool with \
              `LockManager::builder().sqlx_pool(&pool)`",
         )),
         Err(lost) if lost.is_lost() => ours(lost),

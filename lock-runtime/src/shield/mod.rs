@@ -179,8 +179,8 @@ async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, limit: Du
     if timeout(limit, work).await.is_err() {
         warn!(
             limit_ms = millis(limit),
-            "a shielded future timed out and was dropped (its caller was already cancelled); raise the shield's \
-             `limit` if the work needs more time"
+            "a shielded future was dropped because it ran for too long after its caller was cancelled; raise the \
+             shield's `limit` if the work needs more time"
         );
     }
 }

@@ -160,8 +160,8 @@ impl Telemetry {
         self.emit(|subscriber| {
             warn!(
                 key = %subscriber.shown(key), function,
-                "a body was cancelled halfway, so its last write may land after the lock is released; wrap the call in \
-                 `shield`, or add `ShieldLayer` to the service"
+                "a locked call was dropped before it finished (for example on a client disconnect), so its last write \
+                 may land after the lock is released; wrap the call in `shield`, or add `ShieldLayer` to the service"
             );
         });
     }
@@ -171,8 +171,8 @@ impl Telemetry {
             let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));
             warn!(
                 key = %subscriber.shown(key), pid, owner, function, overdue_ms,
-                "this call is blocked by an open tied transaction that outlived its lease; if the transaction is your \
-                 own, commit it first, or acquire the lock once around the whole transaction"
+                "this call is blocked by an open tied transaction that outlived its lease; if the calling code opened \
+                 that transaction, commit it before this call, or hold the lock for the whole transaction"
             );
         });
     }
@@ -215,8 +215,7 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
 pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
     warn!(
         key = %shown(key, redact), reason, suppressed,
-        "a request to the lock backend failed, so this replica cannot become the leader or run the periodic job; \
-         retrying"
+        "a request to the lock backend failed; retrying"
     );
 }
 
@@ -230,7 +229,7 @@ pub(crate) fn store_watch_failed(reason: &str) {
 pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str, suppressed: u64) {
     warn!(
         key = %shown(key, redact), tick_ms, attempt, error, suppressed,
-        "a periodic job failed; retrying until `attempts` is exhausted or the next tick is due"
+        "a periodic job failed; it will be retried if there is time before the next tick"
     );
 }
 
@@ -244,12 +243,16 @@ pub(crate) fn last_periodic_run_failed(
 ) {
     warn!(
         key = %shown(key, redact), tick_ms, attempt, error, suppressed,
-        "a periodic job failed and has no `attempts` left; it will not run again until the next tick"
+        "a periodic job failed and has used up its `attempts`; it will not run again until the next tick"
     );
 }
 
 pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {
-    warn!(key = %shown(key, redact), tick_ms, reason, suppressed, "could not record the success of a periodic job, so another replica may repeat the run; retrying");
+    warn!(
+        key = %shown(key, redact), tick_ms, reason, suppressed,
+        "could not record the success of a periodic job, so another replica may repeat the run; still trying to \
+         record it"
+    );
 }
 
 pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
@@ -263,8 +266,8 @@ pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
     warn!(
         key = %shown(key, redact), permits, others,
-        "callers disagree on `permits` for this lock; unless a deploy is changing the value, use the same `permits` \
-         everywhere"
+        "this call sets `permits` to {permits}, but a holder of the lock set it to {others}; use the same value \
+         everywhere, or ignore this if a deploy is changing it"
     );
 }
 

@@ -39,7 +39,10 @@ async fn lease_expires_one_ttl_after_last_extend() {
     assert_eq!(guard.lease().lost().await, LostReason::Expired);
     assert_eq!(extended.elapsed().as_secs(), 59);
     let error = guard.extend().await.unwrap_err();
-    assert!(error.to_string().contains("(its ttl ran out)"), "{error}");
+    assert!(
+        error.to_string().contains("(its ttl ran out before it was renewed)"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

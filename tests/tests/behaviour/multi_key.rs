@@ -120,12 +120,12 @@ async fn lock_all_deduplicates_keys_and_rejects_empty_list() {
     guard.release().await.unwrap();
     let none = locks.lock_all([] as [&str; 0]).acquire().await.unwrap_err();
     assert!(matches!(none, LockError::InvalidKey { .. }), "{none}");
-    assert!(none.to_string().contains("at least one key to `lock_all`"), "{none}");
+    assert!(none.to_string().contains("`lock_all` needs at least one key"), "{none}");
     let once = locks
         .lock_all([] as [&str; 0])
         .run_once(BELOW_DEFAULT_WAIT, async { Ok::<_, ()>(()) });
     let none = once.await.unwrap_err();
-    assert!(none.to_string().contains("at least one key to `lock_all`"), "{none}");
+    assert!(none.to_string().contains("`lock_all` needs at least one key"), "{none}");
     let invalid = both(locks, ["a", ""]).acquire().await.unwrap_err();
     assert!(matches!(invalid, LockError::InvalidKey { .. }), "{invalid}");
 }

@@ -247,12 +247,12 @@ async fn replicas_run_each_cron_tick_once() {
 async fn invalid_cron_expression_fails_before_any_request() {
     let locks = LockManager::connect_lazy("redis://127.0.0.1:1").unwrap();
     for (expression, text) in [
-        ("", "five fields"),
-        ("0 6 * *", "five fields"),
-        ("0 0 6 * * * 2030", "five fields"),
-        ("61 * * * *", "not a cron expression"),
+        ("", "minute hour day month weekday"),
+        ("0 6 * *", "minute hour day month weekday"),
+        ("0 0 6 * * * 2030", "minute hour day month weekday"),
+        ("61 * * * *", "cannot parse \"61 * * * *\""),
         ("CRON_TZ=Europe/Atlantis 0 6 * * *", "\"Europe/Atlantis\" is unknown"),
-        ("CRON_TZ=Europe/Berlin", "five fields"),
+        ("CRON_TZ=Europe/Berlin", "minute hour day month weekday"),
         ("0 0 30 2 *", "never occurs"),
     ] {
         let error = soon(expression, locks.lock("report").cron(expression, succeed))

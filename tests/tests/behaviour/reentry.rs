@@ -21,7 +21,7 @@ async fn joins(locks: &LockManager) -> Result<Fence, LockError> {
 fn assert_reentered(error: &LockError) {
     assert!(error.is_reentered(), "{error:?}");
     assert!(matches!(error, LockError::Reentered { .. }), "{error:?}");
-    assert!(error.to_string().contains("add `reentrant`"), "{error}");
+    assert!(error.to_string().contains("make the inner call `reentrant`"), "{error}");
     assert!(
         !error.is_conflict() && !error.is_unavailable() && !error.is_lost(),
         "{error:?}"

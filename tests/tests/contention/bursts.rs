@@ -310,7 +310,7 @@ async fn conflict_takes_one_round_trip() {
     let error = locks.lock("theirs").wait(Duration::ZERO).acquire().await.unwrap_err();
     assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
     assert_eq!(proxy.requests_with("lock:theirs"), 1);
-    assert!(!error.to_string().contains("(waited"), "{error}");
+    assert!(!error.to_string().contains("gave up after"), "{error}");
 }
 
 #[tokio::test]

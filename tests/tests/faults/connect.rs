@@ -261,7 +261,7 @@ async fn unreachable_master_error_points_to_sentinel_configuration() {
     let sentinel = sentinel(master, "");
     let error = refused(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port())).await;
     names(&error, &format!("127.0.0.1:{master}"));
-    names(&error, "the master's address from the sentinels");
+    names(&error, "the sentinels report this address for the master");
     names(&error, "sentinel monitor");
 }
 

@@ -29,7 +29,7 @@ fn until_failing_fast(locks: &LockManager, key: &str) -> impl Future<Output = ()
     within(TIMEOUT * 2, "a call that is not sent", async move {
         // The ttl is short, because the release after a lost reply is retried for one ttl.
         let call = async || locks.lock(key).ttl(SOON).try_acquire().await.unwrap_err().to_string();
-        while !call().await.contains("not sent, because earlier requests") {}
+        while !call().await.contains("not attempted, because requests") {}
         assert!(began.elapsed() >= CALL_TIMEOUT);
     })
 }

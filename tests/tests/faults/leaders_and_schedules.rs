@@ -146,7 +146,7 @@ async fn outage_logs_few_warnings_for_many_periodic_jobs() {
     server.kill();
     let warnings =
         |text| traces.events(|event| event.is_warning() && event.fields.say("crowd:") && event.fields.say(text));
-    eventually("a warning", TIMEOUT, async || !warnings("periodic job").is_empty()).await;
+    eventually("a warning", TIMEOUT, async || !warnings("backend failed").is_empty()).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(guards.iter().all(|guard| !guard.lease().is_held()));
     assert!(!warnings("lease lost").is_empty());

@@ -43,7 +43,7 @@ fn invalid_url_error_names_part_and_hides_password() {
         ("postgresql://u:s3cret@h/shop?sslmode=yes", "query"),
     ] {
         let error = LockManager::connect_lazy(url).unwrap_err();
-        assert_says(&error, &format!("URL: {part}:"));
+        assert_says(&error, &format!("invalid {part} in the lock URL:"));
         assert!(!format!("{error:?}").contains("s3cret"), "{error}");
     }
     let builder = |url| LockManager::builder().url(url);
@@ -75,11 +75,14 @@ async fn each_login_method_works_and_failures_name_their_cause() {
     let builder = LockManager::builder().url(login("")).credentials(credentials);
     builder.connect().await.unwrap();
     for (url, part) in [
-        (login("guarded:wrong@"), "URL: user and password"),
-        (login("guarded@"), "URL: user and password"),
-        (pooler.url().replace("shop@", "unknown@"), "URL: user and password"),
-        (server.url() + "s", "URL: database"),
-        (pooler.url() + "s", "URL: database"),
+        (login("guarded:wrong@"), "invalid user and password in"),
+        (login("guarded@"), "invalid user and password in"),
+        (
+            pooler.url().replace("shop@", "unknown@"),
+            "invalid user and password in",
+        ),
+        (server.url() + "s", "invalid database in"),
+        (pooler.url() + "s", "invalid database in"),
     ] {
         assert_says(&LockManager::connect(url).await.unwrap_err(), part);
     }
@@ -95,7 +98,7 @@ async fn requested_tls_is_required_and_verified() {
             .tls(Tls::new().ca(authority.pem()))
             .connect()
     };
-    assert_says(&trusting(&authority, &url).await.unwrap_err(), "offers no TLS");
+    assert_says(&trusting(&authority, &url).await.unwrap_err(), "does not offer it");
     let identity = authority.identity(&["127.0.0.1"]);
     server.write("server.crt", &identity.certificate);
     server.write("server.key", &identity.key);
@@ -148,7 +151,7 @@ fn misspelt_or_unsupported_security_parameter_is_rejected_by_name() {
         "requirepeer=postgres",
     ] {
         let error = LockManager::connect_lazy(format!("postgres://h/shop?{query}")).unwrap_err();
-        assert_says(&error, "URL: query:");
+        assert_says(&error, "invalid query in the lock URL:");
         assert_says(&error, &format!("`{}`", query.split_once('=').unwrap().0));
     }
 }
@@ -162,7 +165,8 @@ fn parameters_of_other_clients_are_ignored_and_logged() {
     let events = traces.events(|event| event.fields.say("`pgbouncer`"));
     assert_eq!(
         events[0].fields.get("parameters"),
-        "`pgbouncer`, `statement-cache-capacity`, `options[search_path]`, `pool_mode`, the parameter after `password`"
+        "`pgbouncer`, `statement-cache-capacity`, `options[search_path]`, `pool_mode`, a parameter after `password` \
+         (name hidden, as it may be part of that secret)"
     );
 }
 
@@ -182,7 +186,7 @@ async fn connect_timeout_sets_how_long_connect_waits_for_login() {
         .url(format!("{}?connect_timeout=600", server.url()))
         .credentials(|| async { Ok(("nobody", "")) });
     let rejected = within(TIMEOUT, "a rejected login", rejected.connect()).await;
-    assert_says(&rejected.unwrap_err(), "URL: user and password");
+    assert_says(&rejected.unwrap_err(), "invalid user and password in");
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ impl Transaction {
     fn assert_blocks<T: std::fmt::Debug>(&self, result: Result<T, LockError>) {
         let error = result.unwrap_err();
         assert!(error.is_conflict(), "{error}");
-        assert_says(&error, &format!("an open tied transaction (pid {})", self.pid));
+        assert_says(&error, &format!("after its lease ended (PostgreSQL pid {},", self.pid));
     }
 }
 
@@ -225,7 +225,7 @@ async fn conflict_never_names_unrelated_transaction() {
     for transaction in &transactions {
         transaction.assert_blocks(refusal(format!("{}:16", transaction.pid)).await);
         let error = refusal(format!("{}:17", transaction.pid)).await.unwrap_err();
-        assert_says(&error, "an open tied transaction (see `pg_stat_activity`");
+        assert_says(&error, "after its lease ended (listed in `pg_stat_activity`");
     }
 
     let committed = Transaction::begin(&fixture).await;

@@ -78,7 +78,7 @@ async fn prepared_jobs_keep_order_and_can_be_cancelled() {
 #[test]
 fn error_explains_why_job_cannot_be_prepared() {
     let prepare = |locks| PreparedJob::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
-    assert_says(&prepare(LockManager::in_memory()), "postgres://");
+    assert_says(&prepare(LockManager::in_memory()), "transaction's PostgreSQL database");
     let small = LockManager::builder().url("postgres://127.0.0.1:1").max_job_size(5);
     assert_says(&prepare(small.connect_lazy().unwrap()), "max_job_size");
     assert_says(
@@ -95,7 +95,7 @@ fn prepared_job_must_be_exactly_one_direct_call() {
     );
     let call = |id| send(&locks, &sent, id, String::new());
     let waits = async { call(1).await.and(std::future::pending::<Result<(), _>>().await) };
-    assert_says(&PreparedJob::new(waits).unwrap_err(), "one direct call");
+    assert_says(&PreparedJob::new(waits).unwrap_err(), "expected one call");
     let both = async { call(1).await.and(call(2).await) };
-    assert_says(&PreparedJob::new(both).unwrap_err(), "one direct call");
+    assert_says(&PreparedJob::new(both).unwrap_err(), "expected one call");
 }

@@ -148,13 +148,13 @@ async fn previous_holder_in_same_process_cannot_tie() {
 
 #[tokio::test]
 async fn tie_without_postgres_lease_fails_with_helpful_error() {
-    assert_says(&Tie::current().unwrap_err(), "in the annotated function");
+    assert_says(&Tie::current().unwrap_err(), "in the locked function itself");
     let tie = LockManager::in_memory()
         .lock("a")
         .run(async { Tie::current() })
         .await
         .unwrap();
-    assert_says(&tie.unwrap_err(), "postgres://");
+    assert_says(&tie.unwrap_err(), "transaction's PostgreSQL database");
 }
 
 #[cfg(target_os = "linux")]

@@ -72,7 +72,7 @@ async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
             let tie = Tie::current()?;
             assert_says(
                 &tie.with_result("seven").unwrap_err(),
-                "the same type that the function returns",
+                "does not match the function's `Ok` type",
             );
             run_tie(&client, &tie.with_result(&7)?).await.unwrap();
             let second = run_tie(&client, &tie.with_result(&8)?).await.unwrap_err();
@@ -84,13 +84,16 @@ async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
             // `()` would be read back as `None`.
             assert_says(
                 &Tie::current()?.with_result(&()).unwrap_err(),
-                "the same type that the function returns",
+                "does not match the function's `Ok` type",
             );
             Ok::<_, LockError>(Some(()))
         };
         locks.lock("optional").run_once(LONG, optional).await.unwrap().unwrap();
         let plain = hold(locks, "plain").await;
-        assert_says(&plain.lease().tie().unwrap().with_result(&7).unwrap_err(), "no `once`");
+        assert_says(
+            &plain.lease().tie().unwrap().with_result(&7).unwrap_err(),
+            "without `once`",
+        );
     })
     .await;
 }

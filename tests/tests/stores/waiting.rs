@@ -141,7 +141,7 @@ async fn multi_key_call_follows_backoff_and_names_held_key() {
     let request = manager(&store).await.lock_all(["a", "b"]).backoff(LONG, LONG);
     let error = request.wait(ms(1_000)).acquire().await.unwrap_err();
     assert!(
-        error.to_string().starts_with("lock `b` is held by another caller"),
+        error.to_string().contains(": lock `b` is held by another caller"),
         "{error}"
     );
     let acquires = store.0.count(Method::Acquire);

@@ -104,7 +104,7 @@ async fn redlock_supports_multi_key_and_rejects_other_modes() {
     let [one, _] = &managers;
     for request in [one.lock("job").shared(), one.lock("job").permits(2)] {
         let refused = within(SOON, "an error at once", request.acquire()).await.unwrap_err();
-        assert!(refused.to_string().contains("`shared` and `permits`"), "{refused}");
+        assert!(refused.to_string().contains("`shared` or `permits`"), "{refused}");
         assert!(matches!(refused, LockError::Unsupported { .. }) && !refused.is_unavailable());
     }
     let once = one.lock("job").run_once(SOON, async { Ok::<(), LockError>(()) });

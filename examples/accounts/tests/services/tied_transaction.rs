@@ -296,11 +296,11 @@ async fn begin_after_loss_fails_and_leaves_connection_usable() {
 async fn begin_fails_unless_lock_is_held_in_same_database() {
     let bank = Bank::open().await;
     let begin = || TiedTransaction::begin(&bank.pool);
-    assert_says(source(&begin().await), "outside of a locked body");
+    assert_says(source(&begin().await), "this task has no current lock");
     let in_memory = LockManager::in_memory().lock("a").run(begin()).await.unwrap();
     assert!(matches!(source(&in_memory), LockError::Unsupported { .. }));
     let server = PostgresServer::start();
-    let (pool, text) = (pool_for(&server.url()).await, "locks are in different databases");
+    let (pool, text) = (pool_for(&server.url()).await, "locks are in a different database");
     let without_schema = bank.locks.lock("a").run(TiedTransaction::begin(&pool)).await.unwrap();
     assert_says(source(&without_schema), text);
     let elsewhere = LockManager::connect(server.url()).await.unwrap();
@@ -317,11 +317,11 @@ async fn failed_rolled_back_or_dropped_transaction_writes_nothing() {
         tx
     };
     let without_once = bank.locks.lock("a").run(async { booked().await.commit_with(1).await });
-    assert_says(source(&without_once.await.unwrap()), "no `once`");
+    assert_says(source(&without_once.await.unwrap()), "without `once`");
     let body = async {
         assert_says(
             source(&booked().await.commit_with("text").await),
-            "the same type that the function returns",
+            "does not match the function's `Ok` type",
         );
         let mut aborted = booked().await;
         aborted.execute("SELECT 1 / 0").await.unwrap_err();

@@ -20,7 +20,7 @@ async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) ->
     for time in times {
         tokio::time::sleep_until(began + ms(time)).await;
         let outcome = acquire(&manager, &CallOptions::fail()).await;
-        if outcome.is_err_and(|error| error.to_string().contains("not sent, because earlier requests")) {
+        if outcome.is_err_and(|error| error.to_string().contains("not attempted, because requests")) {
             rejected.push(time);
         }
     }

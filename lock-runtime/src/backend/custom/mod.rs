@@ -73,8 +73,8 @@ impl CustomBackend {
         }
         let thread = StoreThread::new().map_err(|error| {
             let reason = format!(
-                "cannot start the lock store's thread ({error}); check the process's limits on threads, open files and \
-                 memory"
+                "this process could not start the lock store's thread: {error}; check its limits on threads, open \
+                 files and memory"
             );
             LockError::backend(None, reason, None)
         })?;

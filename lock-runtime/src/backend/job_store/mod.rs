@@ -52,8 +52,7 @@ pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
 /// The start of the error text of a job that stayed unsupported for [`MAX_UNSUPPORTED_TIME`]. The
 /// error of the worker that marked it as unsupported is appended.
-pub(crate) const UNSUPPORTED_ERROR: &str =
-    "gave up after an hour because no worker could run this job; the first error was: ";
+pub(crate) const UNSUPPORTED_ERROR: &str = "no worker could run this job within an hour; the first to try reported: ";
 
 #[derive(Debug, Clone)]
 pub(crate) struct NewJob {

@@ -28,8 +28,8 @@ pub(crate) fn parse(url: &str) -> Result<Url, LockError> {
         ),
         ParseError::InvalidPort if url.contains(',') => invalid(
             "port",
-            "not a number, probably because the URL contains a comma; to list several servers, use \
-             `redis+sentinel://`, `redis+cluster://` or `redlock://`",
+            "must be a single number from 1 to 65535; to list several servers, use `redis+sentinel://`, \
+             `redis+cluster://` or `redlock://`",
         ),
         ParseError::InvalidPort => invalid("port", "must be a number from 1 to 65535"),
         ParseError::IdnaError

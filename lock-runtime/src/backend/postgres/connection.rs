@@ -196,7 +196,8 @@ impl Connection {
         // synchronous standby. The warning does not say which statement it is about, so from then
         // on fail every statement on this connection.
         if self.is_unconfirmed.load(Ordering::Acquire) {
-            let reason = "PostgreSQL's synchronous standby has not confirmed the commit; check `pg_stat_replication`";
+            let reason = "PostgreSQL committed a lock request without confirmation from its synchronous standby; \
+                          check the standby in `pg_stat_replication`";
             return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify).map_err(|mut failure| {

@@ -23,7 +23,7 @@ use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
 use crate::backend::net::writes::Writes;
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, cause};
+use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
@@ -127,7 +127,8 @@ impl Endpoint {
                 if began_tls && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         reason = first.reason,
-                        "connected to PostgreSQL without TLS, because the attempt with TLS failed; set `sslmode=verify-full` to forbid unencrypted connections"
+                        "connected to PostgreSQL without TLS, because the attempt with TLS failed; fix that failure, \
+                         then set `sslmode=verify-full` to forbid unencrypted connections"
                     );
                 }
                 return Ok(connected);
@@ -143,10 +144,7 @@ impl Endpoint {
             with_tls.kind = without_tls.kind;
         }
         if with_tls.reason != without_tls.reason {
-            with_tls.reason = format!(
-                "{} (the attempt without TLS also failed: {})",
-                with_tls.reason, without_tls.reason
-            );
+            with_tls.reason = format!("with TLS: {}; without TLS: {}", with_tls.reason, without_tls.reason);
         }
         Err(with_tls)
     }
@@ -196,13 +194,12 @@ impl Endpoint {
     }
 
     fn unreachable(&self, error: io::Error) -> BackendError {
-        let mut failure = BackendError::transient(format!(
-            "cannot connect to PostgreSQL at {}:{}{}; check that the server is running and that the URL has the right \
+        let message = format!(
+            "cannot connect to PostgreSQL at {}:{}; check that the server is running and that the URL has the right \
              host and port",
-            self.address,
-            self.port,
-            cause(&error)
-        ));
+            self.address, self.port
+        );
+        let mut failure = BackendError::transient(with_cause(&message, &error));
         failure.source = Some(error.into());
         failure
     }

@@ -15,6 +15,7 @@ use crate::backend::{Applied, BackendError};
 pub(super) fn classify(error: Error) -> BackendError {
     let mut failure = match error.as_db_error() {
         Some(refusal) => {
+            let is_error = refusal.parsed_severity() == Some(Severity::Error);
             let (kind, advice) = match refusal.code().code() {
                 "42501" => (
                     Permanent,
@@ -29,21 +30,28 @@ pub(super) fn classify(error: Error) -> BackendError {
                     Transient,
                     "; raise the connection limit or use a pooler (each lock manager needs up to 5 connections)",
                 ),
-                "55P03" => (Transient, "; find the blocking session in `pg_stat_activity`"),
+                "55P03" => (
+                    Transient,
+                    "; another database session holds a table, row or advisory lock (find it in `pg_stat_activity`)",
+                ),
+                // A rejected login has the severity FATAL.
+                "28000" if !is_error && refusal.message().contains("pg_hba.conf") => (
+                    Transient,
+                    "; check that the server's `pg_hba.conf` allows this host, user, database and `sslmode`",
+                ),
                 _ => (Transient, ""),
             };
             // `advice` is non-empty only for the error codes listed above. Those errors occur
             // before the commit, so nothing was applied. Any other error may occur after the
             // commit, or come from a pooler, so its outcome is unknown.
-            let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
+            let is_rolled_back = !advice.is_empty() && is_error;
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
             let reason = format!("PostgreSQL error: {}{advice}", refusal.message());
             BackendError::new(kind, applied, reason)
         }
         None => {
             let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-            let what = advice(&error, &cause);
-            BackendError::unknown(format!("{what} ({cause})"))
+            BackendError::unknown(describe(&error, &cause))
         }
     };
     failure.source = Some(error.into());
@@ -51,7 +59,7 @@ pub(super) fn classify(error: Error) -> BackendError {
 }
 
 /// Returns the message for a connection or TLS error, with advice if the cause is known.
-fn advice(error: &Error, cause: &str) -> String {
+fn describe(error: &Error, cause: &str) -> String {
     let rustls = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
@@ -66,12 +74,10 @@ fn advice(error: &Error, cause: &str) -> String {
         _ => error.source().and_then(tls::advice),
     };
     match advice {
-        Some(advice) => advice
-            .replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
-            .replace("`Tls::client`", "`sslcert` or `Tls::client`"),
+        Some(advice) => with_parameter_names(advice).replacen("; ", &format!(" (cause: {cause}); "), 1),
         None if cause == "server does not support TLS" => {
-            "the PostgreSQL server offers no TLS, but `sslmode`, `sslrootcert` or `.tls(…)` requires it; enable `ssl` \
-             on the server, or remove the client's TLS setting"
+            "TLS is required, but the PostgreSQL server does not offer it; enable `ssl` on the server, or remove the \
+             client's TLS settings"
                 .to_owned()
         }
         None if cause == "server did not use channel binding" => {
@@ -79,9 +85,18 @@ fn advice(error: &Error, cause: &str) -> String {
              remove the parameter"
                 .to_owned()
         }
-        None if is_tls_error(error) => "the TLS handshake with PostgreSQL failed".to_owned(),
-        None => "the connection to PostgreSQL failed".to_owned(),
+        None if cause == "password missing" => {
+            "PostgreSQL requires a password, but none was given; add it to the URL, or set `PGPASSWORD`".to_owned()
+        }
+        None if is_tls_error(error) => format!("the TLS handshake with PostgreSQL failed ({cause})"),
+        None => format!("the connection to PostgreSQL failed ({cause})"),
     }
+}
+
+/// Adds the equivalent URL parameter wherever `text` names a method of `Tls`.
+pub(super) fn with_parameter_names(text: &str) -> String {
+    text.replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
+        .replace("`Tls::client`", "`sslcert` or `Tls::client`")
 }
 
 /// Matches on the message, because tokio-postgres does not expose the kind of an error.

@@ -350,7 +350,8 @@ impl Backend for PostgresBackend {
                 // startup check does so, because the SQL is too long to repeat in the error of
                 // every call.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
-                    failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
+                    let [head, tail] = ["below", "above"].map(|at| failure.reason.replace(schema::SQL_LOCATION, at));
+                    failure.reason = format!("{head}\n\n{}\n-- {tail}", schema::SCHEMA);
                 }
                 LockError::backend(None, failure.reason, failure.source)
             })

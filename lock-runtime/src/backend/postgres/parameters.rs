@@ -224,19 +224,18 @@ impl Parameters {
     }
 
     /// Builds an error that says where the parameter `name` was set (URL, service file or
-    /// environment variable), followed by its name and `problem`.
+    /// environment variable), followed by its name (unless that would repeat it) and `problem`.
     pub(super) fn invalid(&self, name: &str, problem: &str) -> LockError {
         let variable = KNOWN.iter().find(|known| known.0 == name).and_then(|known| known.1);
         match (self.values.get(name), variable) {
-            (Some((_, Source::Environment)), Some(variable)) => {
-                invalid("environment", format!("`{variable}` (`{name}`) {problem}"))
-            }
+            (Some((_, Source::Environment)), Some(var)) => invalid("environment", format!("`{var}` {problem}")),
             (Some((_, Source::ServiceFile)), _) => invalid("service file", format!("`{name}` {problem}")),
             _ => {
                 let part = match name {
-                    "host" | "hostaddr" => "host",
-                    "port" => "port",
-                    "dbname" => "database",
+                    "host" => return invalid("host", problem),
+                    "port" => return invalid("port", problem),
+                    "dbname" => return invalid("database", problem),
+                    "hostaddr" => "host",
                     "user" => "user and password",
                     _ => "query",
                 };
@@ -386,7 +385,7 @@ impl Parameters {
             // Do not print a name that follows a password: if the password contains an unescaped
             // `&`, this "name" is the rest of the password.
             let shown = match &preceding_secret {
-                Some(secret) => format!("the parameter after {secret}"),
+                Some(secret) => format!("a parameter after {secret} (name hidden, as it may be part of that secret)"),
                 None => quote(&name),
             };
             self.add((&name, decode("query", value)?), &shown, Source::Url)?;
@@ -434,7 +433,7 @@ impl Parameters {
                 let Some((name, value)) = line.split_once('=').filter(|(name, _)| !name.contains(' ')) else {
                     return Err(invalid(
                         "service file",
-                        "a line in the service's section is malformed; write each line as `name=value`, without spaces around `=`",
+                        "expected `name=value` on each line, without spaces around `=`",
                     ));
                 };
                 self.add((name, value.to_owned()), &quote(name), Source::ServiceFile)?;
@@ -443,8 +442,8 @@ impl Parameters {
         }
         Err(self.invalid(
             "service",
-            "matches no section in any readable service file; define the service in `~/.pg_service.conf`, or set \
-             `PGSERVICEFILE` or `PGSYSCONFDIR`",
+            "names a service that was not found; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` to a \
+             readable file that defines it",
         ))
     }
 }

@@ -30,6 +30,9 @@ const VERSION: i32 = 1;
 /// The start of the error message that is returned if the database role may not install [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
+/// How that message refers to [`SCHEMA`], unless the SQL itself follows.
+pub(super) const SQL_LOCATION: &str = "in `lock_runtime::postgres::SCHEMA`";
+
 /// Returns true if this client can use the schema without an upgrade. Fails if the schema is
 /// missing.
 pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
@@ -84,9 +87,8 @@ pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     let mut failure = classify(error);
     if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
         failure.reason = format!(
-            "{NOT_INSTALLED}, and this database role cannot install it ({refusal}); as the database owner, run the \
-             SQL printed by `distributed-lock schema` (also in `lock_runtime::postgres::SCHEMA`), then run the GRANT \
-             statements in `lock_runtime::guide::postgres`"
+            "{NOT_INSTALLED}, and this database role cannot install it (cause: {refusal}); as the database owner, \
+             run the SQL {SQL_LOCATION}, then the GRANT statements in `lock_runtime::guide::postgres`"
         );
     }
     Err(failure)

@@ -12,6 +12,7 @@ use tokio_rustls::rustls::SupportedProtocolVersion;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 
+use super::error::with_parameter_names;
 use super::parameters::{Parameters, Source, user_file};
 use super::password_file::is_accessible;
 use crate::backend::invalid;
@@ -98,7 +99,10 @@ impl<'a> TlsSettings<'a> {
                 "selects a Unix socket, but `{setting}` requires TLS over TCP; put a host name in the URL, or add \
                  the URL parameter `host=SOCKET_DIRECTORY` to use the socket without TLS"
             );
-            return Err(parameters.invalid("host", &problem));
+            return Err(match parameters.get("host") {
+                Some(_) => parameters.invalid("host", &problem),
+                None => invalid("host", format!("omitting the host {problem}")),
+            });
         }
         Ok(())
     }
@@ -157,15 +161,14 @@ impl SharedEncryption {
             (_, None) => Verify::Nothing,
         };
         if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
-            let problem = "(certificate revocation list) is not supported, but its default file \
-                 `~/.postgresql/root.crl` exists; to connect without a revocation check, move or rename the file";
-            return Err(parameters.invalid("sslcrl", problem));
+            let problem = "found `~/.postgresql/root.crl`, but certificate revocation lists are not supported; to \
+                 connect without a revocation check, move or rename the file";
+            return Err(invalid("environment", problem));
         }
         let config = SharedConfig::new(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
-            LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
-                "query",
-                format!("{reason} (see the parameters `sslrootcert`, `sslcert` and `sslkey`)"),
-            ),
+            LockError::InvalidOption { reason, .. } if builder.is_none() => {
+                invalid("query", with_parameter_names(&reason))
+            }
             error => error,
         })?;
         Ok(Self {
@@ -314,10 +317,8 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
         .filter_map(|(minor, version)| range.contains(&minor).then_some(version))
         .collect();
     if versions.is_empty() {
-        return Err(parameters.invalid(
-            "ssl_max_protocol_version",
-            "is lower than the minimum TLS version (1.2, or `ssl_min_protocol_version` if higher); set it to `TLSv1.3`",
-        ));
+        let problem = format!("must be at least `TLSv1.{}`", (*range.start()).max(2));
+        return Err(parameters.invalid("ssl_max_protocol_version", &problem));
     }
     Ok(versions)
 }
@@ -355,8 +356,11 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
         };
     };
     let key = read(parameters, "sslkey", "postgresql.key")?;
-    let problem = "(by default `~/.postgresql/postgresql.crt`) needs a private key; add `sslkey=FILE`";
-    let key = key.ok_or_else(|| parameters.invalid("sslcert", problem))?;
+    let problem = "has no private key; add `sslkey=FILE`";
+    let key = key.ok_or_else(|| match parameters.get("sslcert") {
+        Some(_) => parameters.invalid("sslcert", &format!("is set, but the client certificate {problem}")),
+        None => invalid("query", format!("the client certificate in `~/.postgresql` {problem}")),
+    })?;
     if let Some(path) = path(parameters, "sslkey", "postgresql.key").filter(|path| is_accessible(path, 0o007)) {
         tracing::warn!(
             path = %path.display(),
@@ -405,9 +409,13 @@ mod tests {
     #[test]
     fn missing_crypto_provider_error_names_tls_setting() {
         for (query, builder, blamed) in [
-            ("sslmode=require", None, "query: `sslmode`"),
-            ("sslrootcert=system", None, "query: `sslrootcert`"),
-            ("channel_binding=require", None, "query: `channel_binding`"),
+            ("sslmode=require", None, "query in the lock URL: `sslmode`"),
+            ("sslrootcert=system", None, "query in the lock URL: `sslrootcert`"),
+            (
+                "channel_binding=require",
+                None,
+                "query in the lock URL: `channel_binding`",
+            ),
             ("", Some(&Tls::new()), "option `tls`"),
         ] {
             let error = without_provider(query, builder).err().unwrap().to_string();

@@ -171,8 +171,9 @@ impl RedisBackend {
     fn warn_of_wait_queue(&self) {
         if !self.0.has_warned_of_wait_queue.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "cannot use the wait queue, so waiting callers get locks more slowly and out of order; grant the \
-                 Redis user the commands TIME, EXISTS, ZADD, ZREM and ZRANGE, and check that the server has free memory"
+                "cannot use the wait queue, so waiting callers get locks more slowly and out of order; either the \
+                 Redis user lacks a permission (it needs TIME, EXISTS, ZADD, ZREM and ZRANGE), or the server is out of \
+                 memory"
             );
         }
     }

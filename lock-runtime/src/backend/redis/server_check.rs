@@ -54,8 +54,11 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     // Tolerate unreachable cluster nodes if one node is usable. Never tolerate a configuration
     // error.
     results.retain(|result| match result {
-        Err(error @ LockError::Unavailable { .. }) if usable > 0 => {
-            tracing::warn!(%error, "a node of the Redis Cluster cannot be used");
+        Err(LockError::Unavailable { reason, .. }) if usable > 0 => {
+            tracing::warn!(
+                error = %reason,
+                "a Redis Cluster node is unavailable; its locks cannot be acquired until it recovers or fails over"
+            );
             false
         }
         _ => true,
@@ -136,8 +139,7 @@ impl HealthChecked {
             Err(failure) => tracing::info!(
                 server,
                 reason = failure.reason,
-                "INFO failed, so the server's version, role and maxmemory-policy were not checked; make sure that the \
-                 Redis user is allowed to run INFO"
+                "could not check the server's version, role and `maxmemory-policy`, because the INFO command failed"
             ),
         }
         match clock {
@@ -232,8 +234,7 @@ fn is_closed(failure: &BackendError) -> bool {
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
-            "the server at {server} closed the connection after an INFO or TIME command; if the server is twemproxy \
-             (not supported), connect directly to Redis"
+            "the server at {server} closed the connection after INFO or TIME, as the unsupported twemproxy does"
         ),
         ..failure
     }

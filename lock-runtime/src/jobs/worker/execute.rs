@@ -70,8 +70,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let after = AfterRun::settled(JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
-            error: "the job was postponed because it may have crashed a worker earlier; each worker runs only one \
-                such job at a time"
+            error: "waiting for another job to finish: both may have crashed a worker, so they do not run together"
                 .to_owned(),
         });
         return finish(&context, &lease, &job, None, after).await;
@@ -90,8 +89,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     let work = async {
         let Some(function) = context.functions.get(&payload.function) else {
             let reason = format!(
-                "this worker has no function `{}` with `on_conflict = \"queue\"`; deploy a worker that includes the \
-                 function. If you renamed the function, add `formerly = \"{0}\"` to its attribute",
+                "the worker has no queued function `{0}`; deploy a worker that has it, or add `formerly = \"{0}\"` if \
+                 it was renamed",
                 payload.function
             );
             context.report_unsupported(&payload.function, &reason);

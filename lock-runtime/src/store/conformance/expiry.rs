@@ -6,7 +6,8 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::subject::{
-    CLOCK_TOLERANCE, LONG_TTL, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, expect, new_token, not_expired,
+    CLOCK_TOLERANCE, LONG_TTL, MIN_TTL_HINT, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, expect, new_token,
+    not_expired,
 };
 use crate::store::{LockStore, Ownership};
 
@@ -34,7 +35,7 @@ pub(super) async fn a_lock_expires_after_a_release(subject: &Subject<impl LockSt
     first.release_held(key, &token).await?;
     first.acquire(key, SHORT_TTL).await?;
     let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) = taken.map_err(|reason| format!("on a key that had been released before, {reason}"))?;
+    let (token, _) = taken.map_err(|reason| format!("after a key was released and acquired again, {reason}"))?;
     second.release_held(key, &token).await
 }
 
@@ -133,9 +134,8 @@ pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>
         }
     }
     expect(reply, Ownership::Held, "`renew` by the holder")?;
-    let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) = taken
-        .map_err(|reason| format!("`renew` must be able to shorten the ttl (for `hold_at_least`), but {reason}"))?;
+    let hint = "`renew` must apply the new ttl even if that shortens the lock";
+    let (token, _) = subject.take_over_with_hint(key, SHORT_TTL, hint).await?;
     second.release_held(key, &token).await
 }
 
@@ -143,9 +143,8 @@ pub(super) async fn other_tokens_do_not_change_the_expiry(subject: &Subject<impl
     let Subject { first, second, key, .. } = subject;
     first.acquire(key, SHORT_TTL).await?;
     second.renew(key, &new_token(), LONG_TTL).await?;
-    let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) = taken
-        .map_err(|reason| format!("a non-holder's `renew` or `try_acquire` must not extend the lock, but {reason}"))?;
+    let hint = "a non-holder's `renew` or `try_acquire` must not extend the lock";
+    let (token, _) = subject.take_over_with_hint(key, SHORT_TTL, hint).await?;
     second.release_held(key, &token).await
 }
 
@@ -158,7 +157,7 @@ pub(super) async fn takeover_is_atomic(subject: &Subject<impl LockStore>) -> Ver
         if let Some((token, _)) = subject.race(&subject.key).await? {
             return subject.first.release_held(&subject.key, &token).await;
         }
-        ensure(!is_last, &not_expired(SHORT_TTL))?;
+        ensure(!is_last, &not_expired(SHORT_TTL, MIN_TTL_HINT))?;
     }
 }
 

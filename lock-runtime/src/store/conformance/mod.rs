@@ -139,9 +139,8 @@ pub async fn check_with_min_ttl<S: LockStore>(
     mut connect: impl AsyncFnMut() -> S,
 ) -> Result<(), Violations> {
     if min_ttl > MAX_MIN_TTL {
-        let reason = format!(
-            "the suite cannot check a minimum ttl above {MAX_MIN_TTL:?}; configure a shorter one for this test"
-        );
+        let reason =
+            format!("must be at most {MAX_MIN_TTL:?}, but is {min_ttl:?}; lower the store's minimum ttl for this test");
         return Err(Violations(vec![("min_ttl", reason)]));
     }
     let first = Arc::new(connect().await);
@@ -197,7 +196,7 @@ impl Violations {
 
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the store breaks these rules of `LockStore`:")?;
+        f.write_str("the `LockStore` conformance check failed:")?;
         self.0
             .iter()
             .try_for_each(|(rule, reason)| write!(f, "\n- {rule}: {reason}"))

@@ -83,8 +83,12 @@ pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl L
     for (round, suffix) in ["a", "a", "a", "b", "a", "c", "b"].into_iter().enumerate() {
         let (client, key) = (subject.client(round / 2), format!("{}-{suffix}", subject.key));
         let (token, fence) = client.acquire(&key, LONG_TTL).await?;
-        if let Some(earlier) = last.replace(fence) {
-            let after = "a release; with `orders_fences_across_keys`, all keys must share one increasing sequence";
+        if let Some((earlier, earlier_suffix)) = last.replace((fence, suffix)) {
+            let after = if earlier_suffix == suffix {
+                "a release"
+            } else {
+                "switching to a different key; if `orders_fences_across_keys` is true, all keys must share one sequence"
+            };
             ensure_larger(earlier, fence, after)?;
         }
         client.release_held(&key, &token).await?;

@@ -62,17 +62,18 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
         // Use one token for all keys, as a call with several keys does.
         let token = held.first().map_or_else(new_token, |(_, token)| String::clone(token));
         let key = format!("{}{suffix}", subject.key);
-        let name = format!("the key that ends in {:?}", &suffix[suffix.len().saturating_sub(8)..]);
-        let (other, _) = subject.second.acquire(&key, LONG_TTL).await.map_err(|reason| {
-            format!("{reason} ({name}); the store must compare keys byte by byte, so that similar keys do not collide")
-        })?;
-        subject.second.release_held(&key, &other).await?;
-        let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
+        let (other, length, end) = (new_token(), key.len(), &suffix[suffix.len().saturating_sub(8)..]);
+        let reply = subject.second.try_acquire(&key, &other, LONG_TTL).await;
+        let fence = reply.map_err(|reason| format!("for a key of {length} bytes that ends in {end:?}, {reason}"))?;
         let message = format!(
-            "`try_acquire` returned `None` for {name} when the token already held another key; one token must be able \
-             to hold several keys"
+            "`try_acquire` returned `None` for a free key that ends in {end:?} while similar keys were held; compare \
+             keys byte by byte"
         );
         ensure(fence.is_some(), &message)?;
+        subject.second.release_held(&key, &other).await?;
+        let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
+        let message = "`try_acquire` returned `None` for a free key; one token must be able to hold several keys";
+        ensure(fence.is_some(), message)?;
         held.push((key, token));
     }
     for (key, token) in &held {
@@ -131,10 +132,9 @@ pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl
     for round in 0..10 {
         let token = new_token();
         let fence = second.try_acquire(key, &token, LONG_TTL).await?;
-        ensure(
-            fence.is_some(),
-            "`renew` acquired a free lock; it must only extend a held lock",
-        )?;
+        let message = "`renew` acquired a free lock; it must only extend a held lock, so make the token check and the \
+            write one atomic operation";
+        ensure(fence.is_some(), message)?;
         let (renew, release) = (second.renew(key, &token, LONG_TTL), second.release_held(key, &token));
         if round == 0 || round == 9 {
             release.await?;
@@ -162,7 +162,7 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
     let (_, expired) = first.acquire(key, SHORT_TTL).await?;
     let (token, fence) = subject.take_over(key, SHORT_TTL).await?;
     ensure_larger(expired, fence, "an expiry")?;
-    let message = format!("the fencing token {fence} is too large for JSON and Lua; it must be below 2^53");
+    let message = format!("a fencing token must be below 2^53, but the store returned {fence}");
     ensure(fence.get() <= MAX_FENCE, &message)?;
     second.release_held(key, &token).await
 }
@@ -171,5 +171,5 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
 pub(super) async fn a_lock_survives_a_new_client(subject: &Subject<impl LockStore>, token: &str) -> Verdict {
     let reply = subject.first.release(&subject.key, token).await?;
     let call = "after a second client connected, the holder's `release`";
-    expect(reply, Ownership::Held, call)
+    expect(reply, Ownership::Held, call).map_err(|reason| format!("{reason}, because connecting must not clear locks"))
 }

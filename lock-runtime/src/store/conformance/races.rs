@@ -60,8 +60,8 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
         )?;
         if grants.iter().any(Option::is_some) {
             sleep(Duration::from_millis(5)).await;
-            let message = "a late call by the previous holder freed the new holder's lock; make the token check and \
-                the write one atomic operation";
+            let message = "a late call by the previous holder freed or shortened the new holder's lock; make the \
+                token check and the write one atomic operation";
             first.ensure_refused(key, message).await?;
             let reply = second.release(key, &token).await?;
             expect(reply, Ownership::Held, "`release` by the new holder")?;

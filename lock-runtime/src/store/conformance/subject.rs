@@ -23,6 +23,7 @@ pub(super) const MAX_LATENESS: Duration = Duration::from_secs(10);
 pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const MIN_TTL_HINT: &str = "if the store has a minimum ttl, use `check_with_min_ttl`";
 const RACERS: usize = 8;
 
 /// Two clients of one store.
@@ -82,22 +83,25 @@ impl<S: LockStore> Subject<S> {
     /// Polls with the second client until it acquires `key`. The current lease should expire in
     /// `ttl`.
     pub(super) async fn take_over(&self, key: &str, ttl: Duration) -> Verdict<(String, Fence)> {
+        self.take_over_with_hint(key, ttl, MIN_TTL_HINT).await
+    }
+
+    /// Like `take_over`. If the lock does not expire, the violation ends with `hint`.
+    pub(super) async fn take_over_with_hint(&self, key: &str, ttl: Duration, hint: &str) -> Verdict<(String, Fence)> {
         let (token, limit) = (new_token(), self.latest_expiry(ttl));
         loop {
             let is_last = Instant::now() > limit;
             if let Some(fence) = self.second.try_acquire(key, &token, LONG_TTL).await? {
                 return Ok((token, fence));
             }
-            ensure(!is_last, &not_expired(ttl))?;
+            ensure(!is_last, &not_expired(ttl, hint))?;
             sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-pub(super) fn not_expired(ttl: Duration) -> String {
-    format!(
-        "a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired; if the store has a minimum ttl, use `check_with_min_ttl`"
-    )
+pub(super) fn not_expired(ttl: Duration, hint: &str) -> String {
+    format!("a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired; {hint}")
 }
 
 /// Wraps a store, so that an error or a timeout fails the test.

@@ -116,7 +116,7 @@ fn report_error(call: &Call, result: Result<(), LockError>) {
 
 /// Whether the error message means that a request was sent and got no reply.
 fn is_without_reply(reason: &str) -> bool {
-    ["timed out", "broke", "lease had elapsed"]
+    ["timed out", "broke", "ttl was left to use it"]
         .iter()
         .any(|sign| reason.contains(sign))
 }

@@ -35,7 +35,8 @@ impl TlsClient {
     /// [`LockError::InvalidOption`] if a certificate cannot be used, [`LockError::InvalidUrl`] if
     /// there is no crypto provider.
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
-        let provider = crypto_provider().ok_or_else(|| crate::backend::invalid("scheme", NO_PROVIDER))?;
+        let provider = crypto_provider()
+            .ok_or_else(|| crate::backend::invalid("scheme", format!("the URL requires TLS, but {NO_PROVIDER}")))?;
         let default = Tls::default();
         let tls = tls.unwrap_or(&default);
         let trusted = if tls.accepts_any_certificate {
@@ -57,12 +58,7 @@ impl TlsClient {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let (chain, key) = parse_identity(certificate, key)?;
-                config.with_client_auth_cert(chain, key).map_err(|error| {
-                    invalid(format!(
-                        "cannot use the client certificate and private key ({error}); \
-                        check that the key matches the certificate"
-                    ))
-                })?
+                config.with_client_auth_cert(chain, key).map_err(invalid_identity)?
             }
         };
         Ok(Self(Arc::new(config).into()))
@@ -90,8 +86,8 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     Some(match inner.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => certificate_advice(error),
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            "the server refused the TLS handshake; pass a client certificate to `Tls::client` if the server requires \
-             one, or enable the `tls-aws-lc-rs` feature if the server's key is ECDSA P-521"
+            "the server refused the TLS handshake; if it requires a client certificate, pass one to `Tls::client`; \
+             if its key is ECDSA P-521, enable the `tls-aws-lc-rs` feature"
         }
         Error::InvalidMessage(_) => {
             "the server does not speak TLS on this port; begin the URL with `redis` instead of `rediss`"
@@ -138,9 +134,8 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "the server's TLS certificate has an unsupported signature algorithm; enable the `tls-aws-lc-rs` feature \
-             for ECDSA with P-521 or SHA-512, or reissue the certificate with SHA-256 (RSA-PSS also needs \
-             `rsa_pss_saltlen:digest`)"
+            "the server's TLS certificate has an unsupported signature algorithm; for ECDSA, enable the \
+             `tls-aws-lc-rs` feature; otherwise reissue it with SHA-256 and, for RSA-PSS, `rsa_pss_saltlen:digest`"
         }
         _ => "the server's TLS certificate failed verification; inspect it with `openssl x509 -text`",
     }
@@ -256,12 +251,8 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
         None => Vec::new(),
     };
     for certificate in &named {
-        roots.add(certificate.clone()).map_err(|error| {
-            invalid(format!(
-                "the CA certificate is not a valid X.509 certificate ({error}); inspect \
-                it with `openssl x509 -text`"
-            ))
-        })?;
+        let problem = "the CA certificate is not a valid X.509 certificate; inspect it with `openssl x509 -text`";
+        roots.add(certificate.clone()).map_err(|_| invalid(problem))?;
     }
     if ca.is_none() {
         let system = rustls_native_certs::load_native_certs();
@@ -369,8 +360,15 @@ fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'stat
 
 fn invalid_pem(what: &str) -> LockError {
     invalid(format!(
-        "cannot parse the {what}; check that you passed the right file, as PEM text that begins with `-----BEGIN`"
+        "cannot parse the {what}; expected PEM, which begins with `-----BEGIN`"
     ))
+}
+
+pub(super) fn invalid_identity(error: Error) -> LockError {
+    match error {
+        Error::InconsistentKeys(_) => invalid("the client's private key does not match its certificate"),
+        error => invalid(format!("cannot use the client's certificate and private key: {error}")),
+    }
 }
 
 /// Builds an error for the `tls` option. `reason` must not quote a certificate or key.

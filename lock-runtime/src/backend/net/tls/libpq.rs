@@ -32,7 +32,7 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameCon
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::Tls;
-use super::client::{invalid, load_roots, parse_identity, warn_of_any_certificate};
+use super::client::{invalid, invalid_identity, load_roots, parse_identity, warn_of_any_certificate};
 use crate::error::LockError;
 
 /// Which checks to run on the server's certificate. Even with `Nothing`, the handshake signature is
@@ -126,11 +126,7 @@ fn identity(certificate: &[u8], key: &[u8], provider: &CryptoProvider) -> Result
             "the crypto provider cannot use the client's private key ({error}); use RSA with 2048 to 4096 bits, or ECDSA with P-256 or P-384"
         ))
     })?;
-    let identity = check_keys(CertifiedKey::new(chain, key)).map_err(|error| {
-        invalid(format!(
-            "cannot use the client certificate and private key ({error}); check that the key matches the certificate"
-        ))
-    })?;
+    let identity = check_keys(CertifiedKey::new(chain, key)).map_err(invalid_identity)?;
     Ok(Arc::new(identity.into()))
 }
 

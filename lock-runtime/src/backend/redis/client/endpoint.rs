@@ -20,7 +20,7 @@ use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::net::writes::Writes;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, cause};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, with_cause};
 use crate::background::runtime::boxed;
 
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
@@ -138,9 +138,9 @@ impl Endpoint {
         let Some(credentials) = &self.credentials else {
             return Ok(self.login.clone());
         };
-        let (user, password) = credentials.fetch().await.map_err(|error| {
-            let what = "could not get a user and password from the `credentials` callback";
-            self.connect_failure("", what, error)
+        let (user, password) = credentials.fetch().await.map_err(|error| BackendError {
+            reason: format!("cannot connect to {}: {error}", self.address),
+            ..self.connect_failure("", "", error)
         })?;
         let login = self.login.clone().set_password(password);
         // An empty user name means the default user, as in a URL.
@@ -203,7 +203,7 @@ impl Endpoint {
                     TcpError::UnknownHost(error) => {
                         self.connect_failure(self.origin(), "the host name could not be resolved", error)
                     }
-                    TcpError::Unreachable(error) => self.connect_failure(self.origin(), socket_advice(&error), error),
+                    TcpError::Unreachable(error) => self.connect_failure(self.origin(), socket_problem(&error), error),
                 })
             }
             Address::Unix(_) if self.network.is_some() => {
@@ -212,23 +212,28 @@ impl Endpoint {
             }
             Address::Unix(path) => {
                 let connected = socket::unix(path).await;
-                connected.map_err(|error| self.connect_failure(self.origin(), socket_advice(&error), error))
+                connected.map_err(|error| self.connect_failure(self.origin(), socket_problem(&error), error))
             }
         }
     }
 
-    /// Returns a suffix for the error about an unreachable server. It tells the user where to
-    /// correct the address.
+    /// Returns the advice for an unreachable server. It tells the user where to correct the
+    /// address.
     fn origin(&self) -> &'static str {
         match (self.named_by, &self.address) {
-            (NamedBy::Url, Address::Unix(_)) => " (the socket path in the URL)",
-            (NamedBy::Url, Address::Tcp { .. }) => " (the host and port in the URL)",
+            (NamedBy::Url, Address::Unix(_)) => {
+                "; check the socket path in the URL, and that the Redis server is running"
+            }
+            (NamedBy::Url, Address::Tcp { .. }) => {
+                "; check the host and port in the URL, and that the Redis server is running"
+            }
             (NamedBy::Sentinels, _) => {
-                " (the master's address from the sentinels, configurable with `sentinel monitor` and \
-                 `replica-announce-ip`)"
+                "; the sentinels report this address for the master, so if it is wrong, correct the server settings \
+                 `sentinel monitor` and `replica-announce-ip`"
             }
             (NamedBy::Cluster, _) => {
-                " (a node listed in the URL or advertised by the cluster; see `cluster-announce-ip`)"
+                "; check that the Redis server is running, and that this is its address, as set in the URL or in \
+                 `cluster-announce-ip`"
             }
         }
     }
@@ -237,7 +242,11 @@ impl Endpoint {
         BackendError {
             kind: BackendErrorKind::Transient,
             applied: Applied::No,
-            reason: format!("cannot connect to {}{origin}: {what}{}", self.address, cause(&error)),
+            reason: format!(
+                "cannot connect to {}: {}{origin}",
+                self.address,
+                with_cause(what, &error)
+            ),
             source: Some(Box::new(error)),
         }
     }
@@ -258,22 +267,16 @@ impl Endpoint {
     fn connect_timeout(&self) -> BackendError {
         let failure = no_reply("connecting to", Applied::No);
         let origin = self.origin();
-        let reason = format!(
-            "timed out while connecting to {}{origin}; check the network and the Redis server's load",
-            self.address
-        );
+        let reason = format!("timed out while connecting to {}{origin}", self.address);
         BackendError { reason, ..failure }
     }
 }
 
-fn socket_advice(error: &io::Error) -> &'static str {
+fn socket_problem(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-            "nothing is listening at this address; check that the Redis server is running"
-        }
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing is listening at this address",
         io::ErrorKind::PermissionDenied => {
-            "this process is not allowed to connect; for a Unix socket, check the server's `unixsocketperm` \
-             setting, and run the process as a member of the socket's group"
+            "this process lacks permission, which for a Unix socket depends on its group and on `unixsocketperm`"
         }
         _ => "the server cannot be reached",
     }

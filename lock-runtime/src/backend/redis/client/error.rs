@@ -6,18 +6,16 @@ use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError};
 
-use crate::backend::{Applied, BackendError, BackendErrorKind};
+use crate::backend::{Applied, BackendError, BackendErrorKind, with_cause};
 
-/// The advice for a missing ACL permission. It names every command that the Redis user may
-/// need. `guide/redis.md` lists them for each topology.
-const PERMISSIONS: &str = "grant the user these commands on the keys and channels of the namespace (`lock:*` by \
-     default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, \
-     UNSUBSCRIBE. For the wait queue: TIME, EXISTS, ZADD, ZREM, ZRANGE. For `shared` and `permits`, also: ZSCORE, \
-     ZCARD, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis \
-     8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: \
-     CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, \
-     HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: \
-     SCAN, GETRANGE";
+/// The advice for a missing ACL permission. It lists the commands, because the server does not
+/// always say which one it denied to a script.
+const PERMISSIONS: &str = "locks need EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, \
+    UNSUBSCRIBE, TIME, EXISTS, ZADD, ZREM and ZRANGE on the namespace's keys and channels; \
+    `lock_runtime::guide::redis` lists what other features need";
+/// Added if the server does not name the command, which may then be one of these.
+const SCRIPT_PERMISSIONS: &str = "jobs, `shared` and `permits` use HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZSCORE, \
+    ZCARD, ZCOUNT, ZRANGEBYSCORE, ZREVRANGE and ZREMRANGEBYSCORE";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 const LOGIN_REFUSED: &str = "the Redis server rejected the user name or password";
 pub(super) const CLUSTER_NODE: &str =
@@ -26,8 +24,11 @@ pub(super) const CLUSTER_NODE: &str =
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
     let reason = match tls_advice(&error) {
-        Some(advice) => format!("{advice} (cause: {error})"),
-        None if advice == PERMISSIONS => format!("the Redis user lacks a permission (cause: {error}); {advice}"),
+        Some(advice) => with_cause(advice, &error),
+        None if advice == PERMISSIONS => match denied_command(&error) {
+            Some(command) => format!("the Redis user lacks a permission to run {command} ({error}); {advice}"),
+            None => format!("the Redis user lacks a permission (cause: {error}); {advice} ({SCRIPT_PERMISSIONS})"),
+        },
         None if advice == REFUSED => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),
     };
@@ -37,6 +38,12 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         reason,
         source: Some(Box::new(error)),
     }
+}
+
+/// Reads the command from a reply such as "no permissions to run the 'wait' command".
+fn denied_command(error: &RedisError) -> Option<String> {
+    let (_, rest) = error.detail()?.split_once("to run the '")?;
+    Some(rest.split_once('\'')?.0.to_uppercase())
 }
 
 /// Returns advice if TLS caused `error`. Even an open connection can fail with a TLS error: the
@@ -106,10 +113,11 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         };
     };
     let advice = match code {
-        "READONLY" => "the Redis server is a read-only replica; connect to the master",
+        "READONLY" => "the Redis server is a read-only replica; wait for the failover, or point the URL at the master",
         "LOADING" => "the Redis server is still loading its data",
         "MASTERDOWN" => {
-            "the Redis server is a replica that has lost the connection to its master; connect to the master"
+            "the Redis server is a replica that cannot reach its master; wait for the failover, or point the URL at \
+             the master"
         }
         "NOPERM" => PERMISSIONS,
         "MOVED" | "ASK" | "CROSSSLOT" => CLUSTER_NODE,
@@ -119,7 +127,9 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
             "a Redis key has an unexpected type; check whether another program writes keys in this namespace"
         }
         "OOM" => "the Redis server is out of memory (maxmemory)",
-        "NOAUTH" => "the Redis server requires a password; add it to the URL",
+        "NOAUTH" => {
+            "the Redis server requires a password, but this connection is not logged in; check the URL's password"
+        }
         "WRONGPASS" => LOGIN_REFUSED,
         "NOREPLICAS" => {
             "the Redis server refuses writes, because it has fewer healthy replicas than `min-replicas-to-write`"
@@ -160,7 +170,7 @@ const SCRIPT_ERROR: &str = "@user_script:";
 /// Guesses why the server does not know a command.
 fn unknown_command(error: &RedisError) -> &'static str {
     if detail_contains(error, "SENTINEL") {
-        "this address belongs to a regular Redis server, not a sentinel; sentinels usually listen on port 26379"
+        "a regular Redis server replied, not a sentinel; sentinels usually listen on port 26379"
     } else if detail_contains(error, "EVAL") {
         "the server does not support scripts; if it is a sentinel, connect with \
          `redis+sentinel://host:port,host:port/mymaster`"

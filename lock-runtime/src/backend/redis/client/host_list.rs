@@ -58,13 +58,18 @@ impl<'a> HostList<'a> {
         if service.is_empty() {
             return Err(invalid(
                 "service",
-                "the master name is missing; add it after the hosts, as in \
+                "the service name (Sentinel's master name) is missing; add it after the hosts, as in \
                  `redis+sentinel://host:26379,host:26379/mymaster`",
             ));
         }
         let service = percent_encoding::percent_decode_str(service)
             .decode_utf8()
-            .map_err(|_| invalid("service", "the master name is not valid UTF-8"))?
+            .map_err(|_| {
+                invalid(
+                    "service",
+                    "the service name (Sentinel's master name) is not valid UTF-8",
+                )
+            })?
             .into_owned();
         Ok((Self { path, ..self }, service))
     }

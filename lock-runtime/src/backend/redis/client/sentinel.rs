@@ -108,17 +108,19 @@ impl Sentinels {
             Some((Some(address), _)) => Ok(address.clone()),
             _ if votes.is_empty() => {
                 let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
-                let hint = if is_login_refused(&last) {
-                    "; if the sentinels have their own user and password, add \
-                     `?sentinel_user=…&sentinel_password=…` to the URL"
-                } else {
-                    self.master.scheme_hint(&last)
-                };
                 let addresses = self.addresses();
-                let reason = format!(
-                    "could not query any of the sentinels ({addresses}); last error: {}{hint}",
-                    last.reason
-                );
+                let reason = if is_login_refused(&last) {
+                    format!(
+                        "could not log in to the sentinels ({addresses}); put their login in the URL as \
+                         `?sentinel_user=…&sentinel_password=…`"
+                    )
+                } else {
+                    let hint = self.master.scheme_hint(&last);
+                    format!(
+                        "could not query any of the sentinels ({addresses}); last error: {}{hint}",
+                        last.reason
+                    )
+                };
                 Err(BackendError {
                     source: last.source,
                     ..BackendError::transient(reason)

@@ -27,9 +27,11 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
     } else {
         (tcp_address(url)?, tcp_login(url)?)
     };
-    if url.fragment().is_some() {
-        let reason =
-            "`#…` is not supported; remove it (to replace `#insecure`, use `Tls::danger_accept_any_certificate`)";
+    if let Some(fragment) = url.fragment() {
+        let reason = match fragment {
+            "insecure" => "`#insecure` is not supported; use `Tls::danger_accept_any_certificate` instead",
+            _ => "remove the `#` and everything after it, or write a literal `#` as `%23`",
+        };
         return Err(invalid("fragment", reason));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
@@ -41,8 +43,8 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         Some(settings.tls_client()?)
     } else if settings.tls.is_some() {
         // Reject the URL instead of ignoring the certificates: the user expects encryption.
-        let reason = "the `tls` option is set, but the URL does not use TLS; start the URL with `rediss` (for \
-            Redlock, pass `rediss://` URLs to `LockManagerBuilder::redlock`)";
+        let reason = "the `tls` option is set, but the URL does not use TLS; start the URL with `rediss`. Redlock \
+            takes such URLs through `LockManagerBuilder::redlock`";
         return Err(invalid("scheme", reason));
     } else {
         None
@@ -201,7 +203,7 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
 /// the rest of a password with an unescaped `?`, so the error omits the parameter's name.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
-        format!("unknown parameter ({known_names}); encode any `?` in the user name or password as `%3F`")
+        format!("unknown parameter, or a `?` in the password that should be written as `%3F`; {known_names}")
     } else {
         format!("unknown parameter `{name}`; {known_names}")
     };
@@ -305,11 +307,16 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
     // Redis closes new connections when it has reached `maxclients`.
     if is_closed {
-        hint += "; also check whether the server has reached `maxclients`";
+        hint += if hint.is_empty() {
+            "; the server"
+        } else {
+            "; otherwise, the server"
+        };
+        hint += " may have reached `maxclients`";
     }
     // Redis may close a connection that has not logged in, before its error reply can be read.
     if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
-        hint += " or requires a password";
+        hint += " or may require a password";
     }
     LockError::backend(None, add_address(failure.reason, &address) + &hint, failure.source)
 }

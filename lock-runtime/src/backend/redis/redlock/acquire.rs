@@ -7,11 +7,11 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::fan_out::FanOut;
-use super::no_majority;
 use super::quorum::{GrantedVotes, VoteCount, VoteResult};
 use super::server_requests::{Raise, Vote, raise_fence_script, vote_script};
 use super::servers::QuorumServers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
+use super::{list_errors, no_majority};
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::script::ScriptCall;
@@ -205,7 +205,7 @@ impl QuorumServers {
                 return Ok(());
             }
             if is_over {
-                return Err(no_majority(failures, "stored the fencing token"));
+                return Err(no_majority(failures, "confirmed the acquired lock"));
             }
             if self.members.len() - replies.len() == self.quorum() {
                 let grace = background.latency.at_least(VOTE_TIMEOUT.0);
@@ -220,28 +220,22 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown("a Redlock server did not reply in time; check whether it is overloaded or unreachable")
+    BackendError::unknown("a Redlock server did not reply in time")
 }
 
 fn lock_lost() -> BackendError {
-    BackendError::unknown("this call's lock is missing from a Redlock server; try again")
+    BackendError::unknown("a Redlock server does not hold this call's lock")
 }
 
 fn token_reached() -> BackendError {
-    BackendError::unknown("a Redlock server may have issued the same fencing token to another caller; try again")
+    BackendError::unknown("this call's fencing token was discarded, because it might not be unique")
 }
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
 /// delay, with a new owner token.
 fn split_vote(failures: &[BackendError]) -> BackendError {
-    let mut reason =
-        "another call holds the lock on some of the Redlock servers, so this call did not get a majority; try again"
-            .to_owned();
-    reason.extend(
-        failures
-            .iter()
-            .flat_map(|failure| [" (a server also failed: ", &failure.reason, ")"]),
-    );
+    let errors = list_errors(failures.iter().map(|failure| &failure.reason));
+    let reason = format!("competing calls split the Redlock servers, so this call did not get a majority{errors}");
     BackendError::new(BackendErrorKind::Split, Applied::Unknown, reason)
 }
 

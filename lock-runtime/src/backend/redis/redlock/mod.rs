@@ -177,8 +177,8 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of Redlock servers adds no fault tolerance (3 and 4 servers both tolerate one \
-                     failure); use an odd number"
+                    "an even number of Redlock servers tolerates no more failures than one server fewer; use an odd \
+                     number"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
@@ -198,10 +198,9 @@ impl Backend for RedlockBackend {
                 }
                 return Ok(());
             }
-            let reasons: Vec<_> = reasons.into_iter().map(|(_, reason)| reason).collect();
             Err(LockError::unavailable(format!(
-                "a majority of the Redlock servers is required, but only {usable} of {count} can be used: {}",
-                reasons.join(" | ")
+                "Redlock needs a majority of its servers, but only {usable} of {count} can be used{}",
+                list_errors(reasons.iter().map(|(_, reason)| reason))
             )))
         })
     }
@@ -254,11 +253,21 @@ impl Backend for RedlockBackend {
     }
 }
 
+/// Formats the errors of several servers as a suffix for a message, without repetitions.
+fn list_errors<'a>(reasons: impl Iterator<Item = &'a String>) -> String {
+    let mut listed = String::new();
+    for reason in reasons {
+        if !listed.contains(reason) {
+            listed.extend([if listed.is_empty() { "; errors: [" } else { " [" }, reason, "]"]);
+        }
+    }
+    listed
+}
+
 /// Builds the error for an operation that succeeded on too few servers. `doing` is a past-tense
 /// verb for the message, such as "replied".
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
-    let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
-    let reasons = reasons.join(" | ");
+    let errors = list_errors(failures.iter().map(|failure| &failure.reason));
     let kind = match failures.split_first() {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
@@ -273,7 +282,7 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     BackendError {
         kind,
         applied,
-        reason: format!("fewer than a majority of the Redlock servers {doing}: {reasons}"),
+        reason: format!("too few Redlock servers {doing}{errors}"),
         source: failures.into_iter().find_map(|failure| failure.source),
     }
 }

@@ -236,8 +236,8 @@ impl GuardedServer {
         {
             let remaining = delay.saturating_sub(server.up);
             let reason = format!(
-                "{address} started {:?} ago and may have lost locks; Redlock skips this server for up to \
-                 {remaining:?}, until those locks have expired",
+                "{address} started {:?} ago and may have forgotten locks that are still held; it rejoins \
+                 automatically within {remaining:?}",
                 server.up
             );
             let next_check = remaining.min(RETRY_DELAY);
