@@ -47,7 +47,7 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         && let Some(tie) = admin::open_tie(&holder)
     {
         let why = explain_tie(tie);
-        let line = format!("{own_key:?} is still held, although its lease was revoked: {why}");
+        let line = format!("revoked the lease, but {own_key:?} is still held: {why}");
         report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
         return Ok(Exit::NothingDone);
     }

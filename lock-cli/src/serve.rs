@@ -216,7 +216,7 @@ impl Site {
         if is_changed {
             StatusCode::NO_CONTENT.into_response()
         } else {
-            let reason = "nothing was changed: the lock is free or has a new holder, or the job is no longer dead\n";
+            let reason = "nothing was changed, because the page was out of date; check the refreshed list\n";
             (StatusCode::NOT_FOUND, reason).into_response()
         }
     }

@@ -553,8 +553,11 @@ mod tests {
 
     #[test]
     fn crate_requires_plain_path() {
-        says(quote!(crate = <A as B>::c), "write the path");
-        says(quote!(crate = a::<u8>::b), "write the path");
+        says(
+            quote!(crate = <A as B>::c),
+            "needs the path to the `lock_runtime` crate",
+        );
+        says(quote!(crate = a::<u8>::b), "needs the path to the `lock_runtime` crate");
         says(
             quote!(crate = "::a"),
             "the path must not be quoted: write `crate = ::a`",

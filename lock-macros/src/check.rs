@@ -121,8 +121,8 @@ fn check_renew(args: &Args, errors: &mut Errors) {
         errors.over(
             at,
             format!(
-                "the `renew` interval is more than half of `ttl`, so one failed renewal would lose the lease: \
-                write `renew = \"{half}\"` or less, or leave `renew` out"
+                "the `renew` interval is more than half of `ttl`, so one failed renewal could lose the lease: write \
+                 `renew = \"{half}\"` or less, or leave `renew` out"
             ),
         );
     }
@@ -209,8 +209,8 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["once", "keys"],
-        "`once` needs a single key: move `once` to a new `#[distributed_lock]` function that calls this one, with a \
-         key such as `key = \"transfer:<request_id>\"`",
+        "`once` needs a single key, not a list: move `once` to a wrapper function with its own key, as in \
+         `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
     ),
     (
         ["on_conflict", "keys"],
@@ -222,8 +222,8 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "key"],
-        "`once` needs a single key: move `once` to a new `#[distributed_lock]` function that calls this one, with a \
-         key such as `key = \"transfer:<request_id>\"`",
+        "`once` needs a single key, not a list: move `once` to a wrapper function with its own key, as in \
+         `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
     ),
     (
         ["once", "on_conflict"],
@@ -622,7 +622,7 @@ mod tests {
                     quote!(key = "k", compensate = self.undo()),
                     quote!(async fn ship(#receiver) -> R {}),
                 ),
-                "cannot use `self`, because a `&mut` cannot be cloned",
+                "`self` is a `&mut` and cannot be cloned",
             );
         }
     }

@@ -37,9 +37,8 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 Passing::Exclusive => errors.at(
                     name.span(),
                     format!(
-                        "`compensate` cannot use `{name}`, because a `&mut` cannot be cloned, and the inputs of \
-                         `compensate` are cloned before the body starts: pass the values it needs as separate \
-                         parameters"
+                        "`compensate` clones its inputs before the body starts, but `{name}` is a `&mut` and cannot \
+                         be cloned: pass the values that `compensate` needs as separate parameters"
                     ),
                 ),
                 Passing::Shared | Passing::Owned if param.is_receiver() => {

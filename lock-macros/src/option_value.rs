@@ -355,7 +355,8 @@ pub(crate) fn path(name: &Ident, value: &Value) -> Result<Path, String> {
         _ => match value.string() {
             Some(text) => Err(format!("the path must not be quoted: write `{name} = {text}`")),
             None => Err(format!(
-                "`{name}` needs a module path: write the path to the `lock_runtime` crate, for example `{name} = ::my_locks`"
+                "`{name}` needs the path to the `lock_runtime` crate: if you renamed that dependency to `my_locks`, \
+                 write `{name} = ::my_locks`"
             )),
         },
     }

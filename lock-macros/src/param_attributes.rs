@@ -97,7 +97,7 @@ fn parse_serde_option(meta: &ParseNestedMeta<'_>, serde: &mut Serde) -> syn::Res
     }
     let name = meta.path.to_token_stream().to_string().replace(' ', "");
     Err(meta.error(format!(
-        "`#[serde({name})]` is not supported on a parameter, only `default` and `alias` are: remove it, or move the \
-         value into a struct that has this attribute"
+        "`#[serde({name})]` is not supported on a parameter: remove it, or wrap the value in a struct and use the \
+         attribute there. Parameters support only `default` and `alias`"
     )))
 }

@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Part>, Vec<String>> {
             rest = after;
         } else if next == '>' {
             problems.push(format!(
-                "the `>` at {} has no `<` before it: write `>>` for a literal `>`",
+                "the `>` at {} has no matching `<`: write `>>` for a literal `>`",
                 describe_position(text, position),
             ));
             rest = &rest[1..];

@@ -225,8 +225,8 @@ pub enum LockError {
     /// key.
     #[cfg(feature = "once")]
     #[error(
-        "an earlier call for lock `{key}` succeeded, but its cached result cannot be read (`LockManager::forget` lets \
-         the call run again)"
+        "an earlier call for lock `{key}` succeeded, but its cached result cannot be read; if it is safe to run the \
+         call again, delete the result with `LockManager::forget`"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -280,7 +280,7 @@ fn invalid_option(option: &str) -> String {
 
 fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.and_then(Holder::open_tie).is_some() {
-        "retry later, or commit that transaction first if this code opened it"
+        "if the calling code opened it, commit that transaction first; otherwise retry later"
     } else {
         "retry later, or let the call wait longer (see `on_conflict` and `wait`)"
     }
@@ -288,10 +288,10 @@ fn after_conflict(holder: Option<&Holder>) -> &'static str {
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        ", but the inner call needs more keys or exclusive access; take those locks in the outer call, and make the \
-         inner call `reentrant`"
+        ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in the outer call, \
+         and make the inner call `reentrant`"
     } else {
-        ", so waiting would deadlock; use another key, or make the inner call `reentrant` (which rules out `once`)"
+        ", so waiting would deadlock; use another key, or make the inner call `reentrant` unless it uses `once`"
     }
 }
 

@@ -133,7 +133,7 @@ impl LockGuard {
             ReleaseOutcome::Released => Ok(()),
             ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
             ReleaseOutcome::Failed(mut failure) => {
-                let what = "could not confirm the release (the lock expires within its ttl at the latest): ";
+                let what = "could not confirm the release, so the lock may stay held until it expires: ";
                 failure.reason.insert_str(0, what);
                 Err(failure.into_lock_error(lease.key()))
             }

@@ -93,10 +93,10 @@ impl OpenTie {
     fn describe(&self) -> String {
         let process = self.process();
         format!(
-            "a tied transaction that is still open {:?} after its lease ended ({process}, from `{}` in `{}`)",
-            self.overdue,
+            "an open tied transaction ({process}) that `{}` in `{}` did not finish before its lease ended {:?} ago",
             self.owner(),
-            self.function()
+            self.function(),
+            self.overdue
         )
     }
 }

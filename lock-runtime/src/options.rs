@@ -239,7 +239,7 @@ impl CallOptions {
     /// if the backend is unavailable.
     pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
         let one_at_a_time = "this option would let runs of a periodic job overlap";
-        let once_per_period = "a periodic job runs once per tick without this option";
+        let once_per_period = "a periodic job already runs only once per tick";
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
             ("lock_all", keys.are_several(), "a periodic job must have a single key"),

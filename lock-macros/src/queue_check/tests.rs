@@ -264,6 +264,7 @@ fn job_arguments_must_be_named_and_owned() {
         &parameters(quote!(a: &dyn X)),
         "or `#[state] a: &std::sync::Arc<dyn X>`",
     );
+    one(&parameters(quote!(a: &Path)), "write `a: PathBuf`");
     one(&parameters(quote!(a: Option<&str>)), "cannot store borrowed data");
     one(&parameters(quote!(a: Cow<'_, str>)), "cannot store borrowed data");
     one(

@@ -632,8 +632,8 @@ impl<'a> Call<'a> {
     fn late_grant(&self) -> BackendError {
         let ttl = whole_millis(self.options.lease.ttl);
         BackendError::unknown(format!(
-            "the lock was granted, but too little of its {ttl:?} ttl was left to use it; increase `ttl`, or check for \
-             a slow connection or a blocked thread"
+            "acquiring the lock took so long that too little of its {ttl:?} ttl was left; increase `ttl`, or check \
+             for a slow connection or a blocked thread"
         ))
     }
 }

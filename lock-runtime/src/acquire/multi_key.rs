@@ -201,8 +201,8 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         // which the late release cannot affect.
         taken.steps = steps;
         return Err(BackendError::transient(
-            "one of the call's keys was busy, and the server did not confirm the release of the others; check the \
-             server's load and the network",
+            "the server did not confirm the rollback of an attempt that could not lock all of the call's keys; check \
+             the server's load and the network",
         ));
     }
     outcome

@@ -112,8 +112,9 @@ impl JobRun {
         let returned = output.err().map(|error| format!("; the call returned: {error}"));
         let returned = returned.unwrap_or_default();
         self.set_report(RunReport::Ended(Err(format!(
-            "the worker cannot tell whether the job ran, because another macro on its function returned early or \
-             spawned a task; move that macro to an inner function{returned}"
+            "the worker cannot tell whether the job ran, because a macro other than `#[distributed_lock]` on the \
+             job's function returned early or spawned a task; move that macro and the body to a helper \
+             function{returned}"
         ))));
     }
 

@@ -52,10 +52,10 @@ impl Payload {
                     "the job uses version {other} of the payload format, but this worker reads version {VERSION}; run a newer worker"
                 )));
             }
-            None => return broken("the job's payload has no `version`"),
+            None => return broken("the job's payload has no `version` number"),
         }
         let Some(function) = field(&payload, "function") else {
-            return broken("the job's payload has no `function`");
+            return broken("the job's payload has no `function` string");
         };
         let arguments = match field(&payload, "arguments") {
             Some(arguments) => arguments,

@@ -16,7 +16,8 @@ use crate::manager::LockManager;
 use crate::telemetry::shown;
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
-    debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held");
+    debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held or earlier jobs are \
+        unfinished");
 }
 
 pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
@@ -143,7 +144,7 @@ pub(super) fn evicted(dead_letters: u64) {
 }
 
 pub(super) fn state_missing(missing: &str) {
-    warn!("some jobs will become dead letters after an hour unless another worker can run them: {missing}");
+    warn!("{missing}. If no worker can run this function, its jobs become dead letters after an hour");
 }
 
 /// Warns that this worker cannot run a job of `function`. Called once per function.

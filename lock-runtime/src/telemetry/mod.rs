@@ -121,7 +121,8 @@ impl Telemetry {
     pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
         self.emit(|subscriber| {
             let late_ms = millis(late);
-            warn!(key = %subscriber.shown(key), late_ms, held_leases, "lease renewal is late: the background thread is starved of CPU time");
+            warn!(key = %subscriber.shown(key), late_ms, held_leases, "lease renewal is late; the process may be \
+                short of CPU time, or the backend may be slow");
         });
     }
 
@@ -142,7 +143,8 @@ impl Telemetry {
     #[cfg(feature = "once")]
     pub(crate) fn not_cached(&self, key: &Key, reason: &str, suppressed: u64) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, suppressed, "the result of the call was not cached, so the next call with this key runs the body again");
+            warn!(key = %subscriber.shown(key), reason, suppressed, "the call's result may not have been cached, so \
+                the next call with this key may run the body again");
         });
     }
 
@@ -151,7 +153,7 @@ impl Telemetry {
         self.emit(|subscriber| {
             warn!(
                 key = %subscriber.shown(key), reason,
-                "the call's result cannot be serialized, so later calls with this key return an error"
+                "the call's result cannot be serialized and read back, so later calls with this key return an error"
             );
         });
     }

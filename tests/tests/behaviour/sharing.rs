@@ -254,7 +254,7 @@ async fn nested_upgrade_to_exclusive_returns_reentered() {
     let body = reader(locks).run(async {
         let alone = locks.lock(KEY).reentrant().acquire().await.unwrap_err();
         assert!(
-            alone.is_reentered() && alone.to_string().contains("needs more keys or exclusive access"),
+            alone.is_reentered() && alone.to_string().contains("lock all the keys exclusively"),
             "{alone}"
         );
         let again = locks.lock(KEY).shared().acquire().await.unwrap_err();

@@ -513,7 +513,7 @@ fn hosts_variables_and_files_are_read_like_psql() {
     setup.both_connect(&["postgres://…"]);
     setup.both_fail(&["postgres://guarded@localhost:P/shop", "postgres://…?sslmode=require"]);
     let both_attempts = setup.manager("postgres://guarded@localhost:P/shop").unwrap_err();
-    for part in ["unavailable", "not trusted", "; without TLS: ", "requires a password"] {
+    for part in ["unavailable", "not trusted", "(2) without TLS: ", "requires a password"] {
         assert_says(&both_attempts, part);
     }
 }

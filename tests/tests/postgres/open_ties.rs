@@ -40,7 +40,10 @@ impl Transaction {
     fn assert_blocks<T: std::fmt::Debug>(&self, result: Result<T, LockError>) {
         let error = result.unwrap_err();
         assert!(error.is_conflict(), "{error}");
-        assert_says(&error, &format!("after its lease ended (PostgreSQL pid {},", self.pid));
+        assert_says(
+            &error,
+            &format!("an open tied transaction (PostgreSQL pid {})", self.pid),
+        );
     }
 }
 
@@ -101,7 +104,7 @@ async fn conflict_names_open_transaction_which_can_still_commit() {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
         let error = book_or_fail(locks, &transaction).await.unwrap_err();
-        assert_says(&error, "from `one` in `postgres::open_ties::book_or_fail`");
+        assert_says(&error, "that `one` in `postgres::open_ties::book_or_fail`");
         assert_says(&error, "commit that transaction first");
         transaction.assert_blocks(Err::<(), _>(error));
         let wanted = [(&["a"][..], 1), (&["b", "a"], 1), (&["a", "c"], 1), (&["a"], 2)];
@@ -126,7 +129,7 @@ async fn conflict_names_transaction_whose_lease_has_ended() {
         let error = book(locks, &transaction, (&["a"], 2), Duration::ZERO)
             .await
             .unwrap_err();
-        assert_says(&error, "from `one` in");
+        assert_says(&error, "that `one` in");
         transaction.assert_blocks(Err::<(), _>(error));
 
         // Readers do not block each other, but their transaction blocks a writer.
@@ -225,7 +228,7 @@ async fn conflict_never_names_unrelated_transaction() {
     for transaction in &transactions {
         transaction.assert_blocks(refusal(format!("{}:16", transaction.pid)).await);
         let error = refusal(format!("{}:17", transaction.pid)).await.unwrap_err();
-        assert_says(&error, "after its lease ended (listed in `pg_stat_activity`");
+        assert_says(&error, "an open tied transaction (listed in `pg_stat_activity`");
     }
 
     let committed = Transaction::begin(&fixture).await;

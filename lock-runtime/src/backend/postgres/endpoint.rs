@@ -144,7 +144,10 @@ impl Endpoint {
             with_tls.kind = without_tls.kind;
         }
         if with_tls.reason != without_tls.reason {
-            with_tls.reason = format!("with TLS: {}; without TLS: {}", with_tls.reason, without_tls.reason);
+            with_tls.reason = format!(
+                "both connection attempts failed: (1) with TLS: {}; (2) without TLS: {}",
+                with_tls.reason, without_tls.reason
+            );
         }
         Err(with_tls)
     }

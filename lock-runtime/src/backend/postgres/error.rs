@@ -37,7 +37,7 @@ pub(super) fn classify(error: Error) -> BackendError {
                 // A rejected login has the severity FATAL.
                 "28000" if !is_error && refusal.message().contains("pg_hba.conf") => (
                     Transient,
-                    "; check that the server's `pg_hba.conf` allows this host, user, database and `sslmode`",
+                    "; the server's `pg_hba.conf` must allow this host, user, database and `sslmode`",
                 ),
                 _ => (Transient, ""),
             };

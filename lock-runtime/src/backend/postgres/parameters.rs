@@ -210,7 +210,7 @@ impl Parameters {
             return Ok(Some(*meaning));
         }
         let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-        let problem = format!("has an unknown value; write one of {}", words.join(", "));
+        let problem = format!("has an unsupported value (supported: {})", words.join(", "));
         Err(self.invalid(name, &problem))
     }
 

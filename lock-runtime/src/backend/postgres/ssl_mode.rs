@@ -359,7 +359,10 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
     let problem = "has no private key; add `sslkey=FILE`";
     let key = key.ok_or_else(|| match parameters.get("sslcert") {
         Some(_) => parameters.invalid("sslcert", &format!("is set, but the client certificate {problem}")),
-        None => invalid("query", format!("the client certificate in `~/.postgresql` {problem}")),
+        None => invalid(
+            "environment",
+            format!("the client certificate in `~/.postgresql` {problem}"),
+        ),
     })?;
     if let Some(path) = path(parameters, "sslkey", "postgresql.key").filter(|path| is_accessible(path, 0o007)) {
         tracing::warn!(
@@ -381,7 +384,7 @@ fn read(parameters: &Parameters, name: &str, default: &str) -> Result<Option<Vec
         return Ok(Some(pem.into()));
     }
     let unreadable = |path: &Path, error| {
-        let problem = format!("names a file that cannot be read ({}): {error}", path.display());
+        let problem = format!("cannot be loaded from `{}`: {error}", path.display());
         parameters.invalid(name, &problem)
     };
     let read = |path: PathBuf| fs::read(&path).map_err(|error| unreadable(&path, error));

@@ -312,7 +312,7 @@ impl Backend for RedisBackend {
             for renewed in self.renew_batch(&claims, &deadline).await {
                 if renewed? != Renewed::Extended {
                     return Err(BackendError::transient(
-                        "one of the call's locks was lost before it had acquired all of them; try again",
+                        "the call lost one of its locks before it had acquired all of them; try again",
                     ));
                 }
             }

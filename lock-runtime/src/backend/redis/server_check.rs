@@ -234,7 +234,8 @@ fn is_closed(failure: &BackendError) -> bool {
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
-            "the server at {server} closed the connection after INFO or TIME, as the unsupported twemproxy does"
+            "the server at {server} closed the connection after an INFO or TIME command; if it is twemproxy, which is \
+             not supported, connect directly to Redis"
         ),
         ..failure
     }

@@ -70,7 +70,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let after = AfterRun::settled(JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
-            error: "waiting for another job to finish: both may have crashed a worker, so they do not run together"
+            error: "this job may have crashed a worker, because its `job_ttl` expired in an earlier run; a worker \
+                runs only one such job at a time"
                 .to_owned(),
         });
         return finish(&context, &lease, &job, None, after).await;

@@ -116,7 +116,7 @@ fn report_error(call: &Call, result: Result<(), LockError>) {
 
 /// Whether the error message means that a request was sent and got no reply.
 fn is_without_reply(reason: &str) -> bool {
-    ["timed out", "broke", "ttl was left to use it"]
+    ["timed out", "broke", "ttl was left"]
         .iter()
         .any(|sign| reason.contains(sign))
 }

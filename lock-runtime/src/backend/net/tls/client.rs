@@ -86,8 +86,8 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     Some(match inner.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => certificate_advice(error),
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            "the server refused the TLS handshake; if it requires a client certificate, pass one to `Tls::client`; \
-             if its key is ECDSA P-521, enable the `tls-aws-lc-rs` feature"
+            "the server refused the TLS handshake; if it requires a client certificate, pass one to `Tls::client`; if \
+             the server's key is ECDSA P-521, enable the `tls-aws-lc-rs` feature"
         }
         Error::InvalidMessage(_) => {
             "the server does not speak TLS on this port; begin the URL with `redis` instead of `rediss`"
@@ -134,8 +134,9 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "the server's TLS certificate has an unsupported signature algorithm; for ECDSA, enable the \
-             `tls-aws-lc-rs` feature; otherwise reissue it with SHA-256 and, for RSA-PSS, `rsa_pss_saltlen:digest`"
+            "the server's TLS certificate has an unsupported signature algorithm; enable the `tls-aws-lc-rs` feature \
+             if it is ECDSA, or reissue the certificate with SHA-256 (RSA-PSS also needs the OpenSSL option \
+             `rsa_pss_saltlen:digest`)"
         }
         _ => "the server's TLS certificate failed verification; inspect it with `openssl x509 -text`",
     }
@@ -261,8 +262,8 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
         if added == 0 {
             let causes: Vec<String> = system.errors.iter().map(|error| format!(" ({error})")).collect();
             return Err(invalid(format!(
-                "no trusted CA certificates were found on this system{}; install the package `ca-certificates`, or \
-                 pass the server's CA certificate to `Tls::ca`",
+                "verifying the server's TLS certificate needs CA certificates, but none were found on this system{}; \
+                 install the package `ca-certificates`, or pass the server's CA certificate to `Tls::ca`",
                 causes.concat()
             )));
         }

@@ -116,7 +116,8 @@ impl TlsClient {
     pub(crate) fn new(_tls: Option<&Tls>) -> Result<Self, LockError> {
         Err(invalid(
             "scheme",
-            "TLS is not compiled in; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`",
+            "this needs TLS, which is not compiled in; in Cargo.toml, add `features = [\"tls-ring\"]` (or \
+             `tls-aws-lc-rs`) to `lock-runtime`",
         ))
     }
 

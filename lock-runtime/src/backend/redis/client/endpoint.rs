@@ -276,7 +276,8 @@ fn socket_problem(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing is listening at this address",
         io::ErrorKind::PermissionDenied => {
-            "this process lacks permission, which for a Unix socket depends on its group and on `unixsocketperm`"
+            "this process is not allowed to connect; for a Unix socket, check the socket file's group and the Redis \
+             setting `unixsocketperm`"
         }
         _ => "the server cannot be reached",
     }

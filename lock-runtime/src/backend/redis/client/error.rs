@@ -10,11 +10,11 @@ use crate::backend::{Applied, BackendError, BackendErrorKind, with_cause};
 
 /// The advice for a missing ACL permission. It lists the commands, because the server does not
 /// always say which one it denied to a script.
-const PERMISSIONS: &str = "locks need EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, \
-    UNSUBSCRIBE, TIME, EXISTS, ZADD, ZREM and ZRANGE on the namespace's keys and channels; \
-    `lock_runtime::guide::redis` lists what other features need";
+const PERMISSIONS: &str = "grant the permissions listed in `lock_runtime::guide::redis`. Every lock needs EVAL, \
+    EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE, TIME, EXISTS, ZADD, ZREM and \
+    ZRANGE on the namespace's keys and channels";
 /// Added if the server does not name the command, which may then be one of these.
-const SCRIPT_PERMISSIONS: &str = "jobs, `shared` and `permits` use HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZSCORE, \
+const SCRIPT_PERMISSIONS: &str = "Jobs, `shared` and `permits` also use HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZSCORE, \
     ZCARD, ZCOUNT, ZRANGEBYSCORE, ZREVRANGE and ZREMRANGEBYSCORE";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 const LOGIN_REFUSED: &str = "the Redis server rejected the user name or password";
@@ -27,7 +27,7 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         Some(advice) => with_cause(advice, &error),
         None if advice == PERMISSIONS => match denied_command(&error) {
             Some(command) => format!("the Redis user lacks a permission to run {command} ({error}); {advice}"),
-            None => format!("the Redis user lacks a permission (cause: {error}); {advice} ({SCRIPT_PERMISSIONS})"),
+            None => format!("the Redis user lacks a permission (cause: {error}); {advice}. {SCRIPT_PERMISSIONS}"),
         },
         None if advice == REFUSED => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),

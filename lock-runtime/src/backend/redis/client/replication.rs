@@ -66,8 +66,8 @@ impl ReplicatedServer {
         let count = count.map_err(BackendError::in_later_step)?;
         if count < wanted {
             let reason = format!(
-                "`min_replicas` is {wanted}, but {count} confirmed the lease in time, so the lock was not acquired; \
-                 check that the replicas are reachable"
+                "the lock was not acquired, because too few replicas confirmed it in time ({count} confirmed, \
+                 `min_replicas` is {wanted}); check that the replicas are reachable"
             );
             return Err(BackendError::new(BackendErrorKind::Unconfirmed, Applied::Unknown, reason).into());
         }

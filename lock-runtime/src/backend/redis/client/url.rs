@@ -43,8 +43,8 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         Some(settings.tls_client()?)
     } else if settings.tls.is_some() {
         // Reject the URL instead of ignoring the certificates: the user expects encryption.
-        let reason = "the `tls` option is set, but the URL does not use TLS; start the URL with `rediss`. Redlock \
-            takes such URLs through `LockManagerBuilder::redlock`";
+        let reason = "the `tls` option is set, but the URL does not use TLS; start the URL with `rediss` (if you use \
+            Redlock, pass `rediss://` URLs to `LockManagerBuilder::redlock`)";
         return Err(invalid("scheme", reason));
     } else {
         None
@@ -203,7 +203,7 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
 /// the rest of a password with an unescaped `?`, so the error omits the parameter's name.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
-        format!("unknown parameter, or a `?` in the password that should be written as `%3F`; {known_names}")
+        format!("unknown parameter; {known_names}; if the password contains a `?`, write it as `%3F`")
     } else {
         format!("unknown parameter `{name}`; {known_names}")
     };
@@ -300,7 +300,7 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
                  URL",
             );
         }
-        let reason = format!("the server at {address} refused this database number; use a lower number, or remove it");
+        let reason = format!("the server at {address} refused to select this database; check that it exists");
         return invalid("database", reason);
     }
     let mut hint = endpoint.scheme_hint(&failure).to_owned();

@@ -205,7 +205,7 @@ impl QuorumServers {
                 return Ok(());
             }
             if is_over {
-                return Err(no_majority(failures, "confirmed the acquired lock"));
+                return Err(no_majority(failures, "confirmed the lock, so it was not acquired"));
             }
             if self.members.len() - replies.len() == self.quorum() {
                 let grace = background.latency.at_least(VOTE_TIMEOUT.0);
@@ -235,7 +235,10 @@ fn token_reached() -> BackendError {
 /// delay, with a new owner token.
 fn split_vote(failures: &[BackendError]) -> BackendError {
     let errors = list_errors(failures.iter().map(|failure| &failure.reason));
-    let reason = format!("competing calls split the Redlock servers, so this call did not get a majority{errors}");
+    let reason = format!(
+        "the lock is already taken on some of the Redlock servers, so this call did not get a \
+        majority{errors}"
+    );
     BackendError::new(BackendErrorKind::Split, Applied::Unknown, reason)
 }
 

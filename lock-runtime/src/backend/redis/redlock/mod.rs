@@ -177,8 +177,8 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of Redlock servers tolerates no more failures than one server fewer; use an odd \
-                     number"
+                    "with an even number of Redlock servers, one of them adds no fault tolerance; use an odd number, \
+                     such as 3 or 5"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
