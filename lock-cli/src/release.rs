@@ -60,13 +60,14 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
 fn is_wanted(held: &Held) -> Result<bool, CliError> {
     confirm::require_terminal("release the lock")?;
     let holder = &held.holder;
+    let key = holder.key().as_str();
     if let Some(tie) = admin::open_tie(holder) {
         eprintln!("{}", explain_tie(tie));
-        let question = "A force-release does not end that transaction, so the lock stays held. Continue anyway?";
-        return Ok(confirm::ask(question)?);
+        let question =
+            format!("A force-release does not end that transaction, so {key:?} stays held. Continue anyway?");
+        return Ok(confirm::ask(&question)?);
     }
     let owner = owner_and_others(holder);
-    let key = holder.key().as_str();
     let since = held
         .duration()
         .map(|time| format!(" (acquired {} ago)", duration(time)));

@@ -35,7 +35,8 @@ pub(crate) async fn check_members(members: impl IntoIterator<Item = Members>) ->
         return Err(failures.pop().map_or_else(empty, |(_, error)| error));
     }
     for (endpoint, error) in failures {
-        tracing::warn!(endpoint, %error, "etcd endpoint #{endpoint} in the list is unavailable; using the others");
+        tracing::warn!(endpoint, %error, "an etcd endpoint is unavailable, so the others are used; `endpoint` is its \
+            position in your list, counted from 1");
     }
     let statuses = statuses.iter().flatten();
     let term = statuses.clone().map(StatusResponse::raft_term).max();

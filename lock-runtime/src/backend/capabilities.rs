@@ -13,7 +13,8 @@ use crate::error::LockError;
 use crate::key::{Key, Keys};
 
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
-const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
+const ALL_BUT_REDLOCK: &str = "a `redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://` \
+    URL instead of Redlock or a `LockStore`";
 
 #[derive(Default)]
 pub(crate) struct Capabilities {

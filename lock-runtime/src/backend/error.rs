@@ -35,7 +35,8 @@ impl BackendError {
     /// confirmed yet. This is not reported as a conflict, because a call with
     /// `on_conflict = "skip"` would then be skipped although nobody is running the body.
     pub(super) fn releasing() -> Self {
-        let reason = "the server has not yet confirmed an earlier call's release of this lock; try again shortly";
+        let reason = "the previous call is still releasing this lock, because the server is slow to reply; try again \
+            shortly";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 

@@ -162,8 +162,8 @@ impl Telemetry {
         self.emit(|subscriber| {
             warn!(
                 key = %subscriber.shown(key), function,
-                "a locked call was dropped before it finished (for example on a client disconnect), so its last write \
-                 may land after the lock is released; wrap the call in `shield`, or add `ShieldLayer` to the service"
+                "a locked body was cancelled halfway (for example by a client disconnect), so its last write may land \
+                 after the lock is released; wrap the call in `shield`, or add `ShieldLayer` to the service"
             );
         });
     }
@@ -268,8 +268,8 @@ pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
     warn!(
         key = %shown(key, redact), permits, others,
-        "this call sets `permits` to {permits}, but a holder of the lock set it to {others}; use the same value \
-         everywhere, or ignore this if a deploy is changing it"
+        "the values of `permits` differ: this call has {permits}, but a holder of the lock has {others}; use the same \
+         value everywhere, or ignore this if a deploy is changing it"
     );
 }
 

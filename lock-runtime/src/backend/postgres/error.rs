@@ -95,8 +95,8 @@ fn describe(error: &Error, cause: &str) -> String {
 
 /// Adds the equivalent URL parameter wherever `text` names a method of `Tls`.
 pub(super) fn with_parameter_names(text: &str) -> String {
-    text.replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
-        .replace("`Tls::client`", "`sslcert` or `Tls::client`")
+    text.replace("`Tls::ca`", "`Tls::ca` or the URL parameter `sslrootcert`")
+        .replace("`Tls::client`", "`Tls::client` or the URL parameter `sslcert`")
 }
 
 /// Matches on the message, because tokio-postgres does not expose the kind of an error.

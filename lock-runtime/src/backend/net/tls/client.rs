@@ -119,8 +119,7 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         // `BadSignature` can also mean an untrusted issuer: the client trusts an authority with the
         // issuer's name but a different key, for example an old version of that authority.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "the server's TLS certificate is not trusted; pass the CA certificate (or the server's certificate, if \
-             self-signed) to `Tls::ca`"
+            "the server's TLS certificate is not trusted; pass the certificate of its issuer to `Tls::ca`"
         }
         // Matched by its text, because the error type belongs to webpki, which is not a direct
         // dependency.
@@ -253,7 +252,8 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
     };
     for certificate in &named {
         let problem = "the CA certificate is not a valid X.509 certificate; inspect it with `openssl x509 -text`";
-        roots.add(certificate.clone()).map_err(|_| invalid(problem))?;
+        let added = roots.add(certificate.clone());
+        added.map_err(|error| invalid(crate::backend::with_cause(problem, &error)))?;
     }
     if ca.is_none() {
         let system = rustls_native_certs::load_native_certs();
