@@ -33,7 +33,7 @@ use crate::lease::release::ReleaseOutcome;
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "the lock is released when the guard is dropped"]
+#[must_use = "the lock is released when the guard is dropped; write `let _guard = …`"]
 pub struct LockGuard {
     handle: LeaseHandle,
 }

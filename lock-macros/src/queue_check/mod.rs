@@ -244,7 +244,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
         );
         return Err(syn::Error::new_spanned(ty, message));
     }
-    let if_borrowed = format!("{QUEUE} cannot store borrowed data in a job: use an owned type");
+    let if_borrowed = format!("{QUEUE} stores the arguments, and cannot store borrowed data: use an owned type");
     check_borrows_nothing(ty, &if_borrowed)
 }
 

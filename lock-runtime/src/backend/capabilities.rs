@@ -13,8 +13,8 @@ use crate::error::LockError;
 use crate::key::{Key, Keys};
 
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
-const ALL_BUT_REDLOCK: &str = "a `redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://` \
-    URL instead of Redlock or a `LockStore`";
+const ALL_BUT_REDLOCK: &str = "a `postgres://`, `memory://` or `redis://` URL (Sentinel and Cluster also work, but \
+    Redlock does not)";
 
 #[derive(Default)]
 pub(crate) struct Capabilities {
@@ -75,7 +75,8 @@ impl Capabilities {
 
     pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
         if self.has_single_keys_only && keys.are_several() {
-            let backends = "a single key, or a `LockStore` whose `orders_fences_across_keys` returns true";
+            let backends = "a single key, or a store with one fencing token counter for all keys (see \
+                `LockStore::orders_fences_across_keys`)";
             return Err(unsupported(Some(keys.first()), "several keys in one call", backends));
         }
         let count = keys.all().len();

@@ -214,7 +214,8 @@ pub struct CachedResult {
 impl CachedResult {
     pub(crate) fn new(record: &str, remaining: Duration) -> Self {
         let fields: Fields = serde_json::from_str(record).unwrap_or_default();
-        let error = || field(&fields, "error").unwrap_or_else(|| "the cached result has an unknown format".to_owned());
+        let unknown = "the cached result has an unknown format, perhaps from another version of lock-runtime";
+        let error = || field(&fields, "error").unwrap_or_else(|| unknown.to_owned());
         Self {
             function: ["qualified", "function", "request"]
                 .into_iter()

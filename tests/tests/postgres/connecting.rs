@@ -112,7 +112,11 @@ async fn requested_tls_is_required_and_verified() {
         server.folder().display()
     ))
     .await;
-    for (mode, text) in [("disable", "no encryption"), ("verify-full", "Tls::ca")] {
+    for (mode, text) in [
+        ("disable", "no encryption"),
+        ("disable", "invalid login"),
+        ("verify-full", "Tls::ca"),
+    ] {
         let result = LockManager::connect(format!("{url}?sslmode={mode}")).await;
         assert_says(&result.unwrap_err(), text);
     }

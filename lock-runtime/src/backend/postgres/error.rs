@@ -127,6 +127,8 @@ pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
     // login attempts, with and without TLS.
     let reason = error.source()?.to_string();
     match error.code().map(|code| code.code()) {
+        // The server has not checked the password yet.
+        Some("28000") if reason.contains("pg_hba.conf") => Some("login"),
         Some("28P01" | "28000") => Some("user and password"),
         Some("3D000") => Some("database"),
         // PgBouncer reports all its errors as 08P01, so only the text tells them apart.

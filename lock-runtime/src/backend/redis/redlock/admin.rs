@@ -102,7 +102,7 @@ fn merged(
             Err(failure) => {
                 failures.push(failure);
                 let too_many = failures.len() >= quorum;
-                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "listed their locks"))))
+                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "replied"))))
             }
         })
     });
