@@ -62,7 +62,6 @@ pub(crate) fn ungrouped(ty: &Type) -> &Type {
 pub(crate) fn owned(ty: &Type) -> String {
     match ty {
         Type::Path(path) if path.path.is_ident("str") => "String".to_owned(),
-        Type::Path(path) if path.path.is_ident("Path") => "PathBuf".to_owned(),
         Type::Slice(slice) => format!("Vec<{}>", written(&slice.elem)),
         Type::TraitObject(_) => format!("std::sync::Arc<{}>", written(ty)),
         other => written(other),

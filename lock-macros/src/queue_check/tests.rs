@@ -45,6 +45,8 @@ fn valid_parameters_are_accepted() {
         quote!(),
         quote!(id: u64, mut note: String, _unused: Vec<u8>, r#type: (u8, Box<[Order]>)),
         quote!(mark: PhantomData<&'static str>, call: PhantomData<fn(&str) -> &u8>),
+        // This may be the user's own type, which is `Sized`.
+        quote!(#[state] path: &Path),
         quote!(#[state] db: &Db, #[state] _: &Clock, #[state] (a, _): &(u8, u8), #[state] all: &Arc<dyn All + Send + Sync>),
         quote!(#[serde(default)] a: u8, #[serde(default = "f")] b: u8, #[serde(default = "<u8 as F>::f::<8>", alias = "z")] c: u8),
         quote!(#[serde(alias = "x", alias = "y")] #[serde(alias = "z")] #[serde()] a: u8),
@@ -264,7 +266,6 @@ fn job_arguments_must_be_named_and_owned() {
         &parameters(quote!(a: &dyn X)),
         "or `#[state] a: &std::sync::Arc<dyn X>`",
     );
-    one(&parameters(quote!(a: &Path)), "write `a: PathBuf`");
     one(&parameters(quote!(a: Option<&str>)), "cannot store borrowed data");
     one(&parameters(quote!(a: Cow<'_, str>)), "cannot store borrowed data");
     one(
