@@ -140,10 +140,10 @@ async fn multi_key_call_follows_backoff_and_names_held_key() {
     let _guard = manager(&store).await.lock("b").acquire().await.unwrap();
     let request = manager(&store).await.lock_all(["a", "b"]).backoff(LONG, LONG);
     let error = request.wait(ms(1_000)).acquire().await.unwrap_err();
-    assert!(
-        error.to_string().contains(": lock `b` is held by another caller"),
-        "{error}"
-    );
+    let text = error.to_string();
+    let (waited, conflict) = text.split_once(": ").unwrap();
+    assert!(waited.starts_with("gave up after"), "{text}");
+    assert!(conflict.starts_with("lock `b` is held by another caller"), "{text}");
     let acquires = store.0.count(Method::Acquire);
     assert!(acquires <= 12, "{acquires}");
 }
