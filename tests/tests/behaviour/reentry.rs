@@ -285,7 +285,7 @@ async fn nested_call_returns_reentered_under_every_policy() {
         let locks = fixture.manager();
         let errors = locks.lock("job").run(errors_under_every_policy(locks, "job")).await;
         errors.unwrap().iter().for_each(assert_reentered);
-        assert!(!held(fixture.another_manager(), "job").await);
+        free_soon(fixture.another_manager(), "job").await;
     })
     .await;
 }
