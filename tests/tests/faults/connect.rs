@@ -292,12 +292,33 @@ async fn wrong_scheme_for_topology_is_explained() {
 #[tokio::test]
 async fn maxclients_error_names_setting() {
     let server = RedisServer::start();
+    server.user("shop", SECRET, &["~*", "&*", "+@all"]);
     let _first = LockManager::connect(server.url()).await.unwrap();
     server.cli(&["CONFIG", "SET", "maxclients", "1"]);
-    // Repeat, because either the error reply or the connection reset may arrive first.
-    for _ in 0..20 {
-        let error = LockManager::connect(server.url()).await.unwrap_err();
-        assert!(error.to_string().contains("`maxclients`"), "{error}");
+    // The server's error is read as the reply to the first command, which may be AUTH or SELECT.
+    let login = format!("shop:{SECRET}@");
+    for url in [server.url(), server.url_with(&login, ""), server.url_with("", "/3")] {
+        // Repeat, because either the error reply or the connection reset may arrive first.
+        for _ in 0..20 {
+            let error = refused(&url).await;
+            assert!(error.is_unavailable(), "{error:?}");
+            names(&error, "`maxclients`");
+        }
+    }
+}
+
+#[tokio::test]
+async fn disabled_command_error_names_cause_without_password() {
+    for (command, rest, text) in [
+        ("HELLO", "?protocol=resp3", "lacks a required command"),
+        ("SELECT", "/3", "remove the database number"),
+    ] {
+        let server = RedisServer::start_with(|config| {
+            config
+                .set("user", format!("shop on >{SECRET} ~* &* +@all"))
+                .set("rename-command", format!("{command} renamed"));
+        });
+        names(&refused(&server.url_with(&format!("shop:{SECRET}@"), rest)).await, text);
     }
 }
 
@@ -344,6 +365,7 @@ async fn invalid_url_error_names_wrong_part() {
         ("redis://127.0.0.1:port", "port"),
         ("redis://user:SECRET@127.0.0.1:6379/orders", "database"),
         ("redis://127.0.0.1:6379/-1", "database"),
+        ("redis://127.0.0.1:6379/4294967295", "database"),
         ("unix://", "path"),
         ("redis+sentinel://127.0.0.1:1,127.0.0.1:2", "service"),
         ("redis+sentinel://127.0.0.1:1,,127.0.0.1:2/service", "host"),

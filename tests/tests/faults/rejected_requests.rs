@@ -135,7 +135,13 @@ async fn server_busy_with_script_is_unavailable() {
         });
         let refused = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             tokio::task::block_in_place(|| {
-                tokio::runtime::Handle::current().block_on(assert_unavailable_under_every_policy(&manager));
+                tokio::runtime::Handle::current().block_on(async {
+                    assert_unavailable_under_every_policy(&manager).await;
+                    // A busy server also refuses SELECT, although the database exists.
+                    let error = LockManager::connect(&server.url_with("", "/3")).await.unwrap_err();
+                    assert!(error.is_unavailable(), "{error:?}");
+                    assert!(error.to_string().contains("busy running a script"), "{error}");
+                });
             });
         }));
         server.cli(&["SCRIPT", "KILL"]);

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batcher;
-use super::error::{classify, is_login_refused, no_reply, redis_error};
+use super::error::{classify, is_login_refused, no_reply, redis_error, without_login};
 use crate::backend::net::credentials::{ANSWER_LIFETIME, Credentials};
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
@@ -252,7 +252,7 @@ impl Endpoint {
     }
 
     fn login_failure(&self, error: RedisError) -> BackendError {
-        let mut failure = classify(error);
+        let mut failure = classify(without_login(error));
         failure.applied = Applied::No;
         failure.reason = format!("cannot connect to {}: {}", self.address, failure.reason);
         if let Some(credentials) = self.credentials.as_ref().filter(|_| is_login_refused(&failure)) {

@@ -59,9 +59,20 @@ pub(crate) fn redis_error(failure: &BackendError) -> Option<&RedisError> {
 }
 
 pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
-    redis_error(failure).is_some_and(|error| {
-        error.kind() == ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
-    })
+    // `ErrorKind::AuthenticationFailed` is not enough: the `redis` crate uses it for every error
+    // reply to AUTH, even that of a server at `maxclients`.
+    redis_error(failure).is_some_and(|error| error.code() == Some("NOAUTH") || classify_parts(error).2 == LOGIN_REFUSED)
+}
+
+/// Removes the user and password from the error of a login. A server that does not know AUTH or
+/// HELLO repeats the command's arguments in its reply.
+pub(super) fn without_login(error: RedisError) -> RedisError {
+    match error.detail().and_then(|detail| detail.split_once(", with args")) {
+        Some((reply, _)) if reply.contains("AUTH") || reply.contains("HELLO") => {
+            redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned()))
+        }
+        _ => error,
+    }
 }
 
 /// Returns true if the server permanently rejected the request without applying it, for example
@@ -103,9 +114,12 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         let advice = "the Redis server has reached `maxclients`; raise it, or close idle connections";
         return (Transient, No, advice);
     }
+    // Before 1.8.5, the `redis` crate drops the reply to AUTH, so the error has no code.
+    if error.kind() == ErrorKind::AuthenticationFailed && matches!(code(error), None | Some(ERR)) {
+        return (Permanent, No, LOGIN_REFUSED);
+    }
     let Some(code) = code(error) else {
         return match error.kind() {
-            ErrorKind::AuthenticationFailed => (Permanent, No, LOGIN_REFUSED),
             ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
             // The outcome is unknown: the `redis` crate returns the same error whether or not the
             // command was sent.
@@ -245,6 +259,15 @@ mod tests {
             assert_eq!(super::code(&error), Some(means), "{text}");
             assert_eq!(classify(error).applied, Applied::No, "{text}");
         }
+    }
+
+    /// The test servers need AUTH, so it cannot be disabled there.
+    #[test]
+    fn error_for_unknown_auth_command_hides_password() {
+        let reply = "unknown command 'AUTH', with args beginning with: 'shop' 'correct-horse' ";
+        let error = redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned()));
+        let text = format!("{:?}", classify(without_login(error)));
+        assert!(text.contains("'AUTH'") && !text.contains("correct-horse"), "{text}");
     }
 
     #[test]

@@ -223,8 +223,8 @@ fn database(number: &str) -> Result<i64, LockError> {
         return Ok(0);
     }
     let reason = "expected a database number, such as the `0` in `redis://host:6379/0`";
-    let number: u32 = number.parse().map_err(|_| invalid("database", reason))?;
-    Ok(number.into())
+    let number = number.parse::<i32>().ok().filter(|number| *number >= 0);
+    number.map(i64::from).ok_or_else(|| invalid("database", reason))
 }
 
 pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
@@ -300,8 +300,17 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
                  URL",
             );
         }
-        let reason = format!("the server at {address} refused to select this database; check that it exists");
-        return invalid("database", reason);
+        // Blame the URL only if the reply is about the database or about SELECT. A server that is
+        // busy with a script refuses SELECT too.
+        let reply = failure.reason.to_lowercase();
+        if reply.contains("db index") {
+            let reason = format!("the server at {address} refused to select this database; check that it exists");
+            return invalid("database", reason);
+        }
+        if reply.contains("select") {
+            let reason = format!("the server at {address} does not support SELECT; remove the database number");
+            return invalid("database", reason);
+        }
     }
     let mut hint = endpoint.scheme_hint(&failure).to_owned();
     let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
