@@ -67,10 +67,9 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
 /// Removes the user and password from the error of a login. A server that does not know AUTH or
 /// HELLO repeats the command's arguments in its reply.
 pub(super) fn without_login(error: RedisError) -> RedisError {
+    let is_login = |reply: &str| ["AUTH", "HELLO"].iter().any(|name| reply.to_uppercase().contains(name));
     match error.detail().and_then(|detail| detail.split_once(", with args")) {
-        Some((reply, _)) if reply.contains("AUTH") || reply.contains("HELLO") => {
-            redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned()))
-        }
+        Some((reply, _)) if is_login(reply) => redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned())),
         _ => error,
     }
 }
@@ -107,7 +106,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         let advice = "nothing is listening at the configured address; check that the Redis server is running";
         return (Transient, No, advice);
     }
-    if detail_contains(error, "unknown command") {
+    if detail_contains(error, "unknown command") || error.kind() == ErrorKind::RESP3NotSupported {
         return (Permanent, No, unknown_command(error));
     }
     if detail_contains(error, "max number of clients") {
@@ -264,10 +263,12 @@ mod tests {
     /// The test servers need AUTH, so it cannot be disabled there.
     #[test]
     fn error_for_unknown_auth_command_hides_password() {
-        let reply = "unknown command 'AUTH', with args beginning with: 'shop' 'correct-horse' ";
-        let error = redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned()));
-        let text = format!("{:?}", classify(without_login(error)));
-        assert!(text.contains("'AUTH'") && !text.contains("correct-horse"), "{text}");
+        for name in ["'AUTH'", "'auth'"] {
+            let reply = format!("unknown command {name}, with args beginning with: 'shop' 'correct-horse' ");
+            let error = redis::make_extension_error(ERR.to_owned(), Some(reply));
+            let text = format!("{:?}", classify(without_login(error)));
+            assert!(text.contains(name) && !text.contains("correct-horse"), "{text}");
+        }
     }
 
     #[test]
