@@ -86,6 +86,14 @@ async fn missing_database_error_mentions_database() {
 }
 
 #[tokio::test]
+async fn denied_select_error_names_permission() {
+    let server = RedisServer::start();
+    server.user("shop", SECRET, &["~*", "&*", "+@all", "-select"]);
+    let error = refused(&server.url_with(&format!("shop:{SECRET}@"), "/3")).await;
+    names(&error, "grant `+select`");
+}
+
+#[tokio::test]
 async fn unneeded_password_connects_or_error_suggests_removing_it() {
     let server = RedisServer::start();
     // Redis 6 and later take any password for a default user that has none; older ones refuse.

@@ -137,8 +137,12 @@ async fn server_busy_with_script_is_unavailable() {
             tokio::task::block_in_place(|| {
                 tokio::runtime::Handle::current().block_on(async {
                     assert_unavailable_under_every_policy(&manager).await;
-                    // A busy server also refuses SELECT, although the database exists.
-                    let error = LockManager::connect(&server.url_with("", "/3")).await.unwrap_err();
+                    // A busy server also refuses SELECT, although the database exists. The words in
+                    // this address must not be mistaken for the server's reply.
+                    let socket = server.socket().with_file_name("select-permission.sock");
+                    std::fs::hard_link(server.socket(), &socket).unwrap();
+                    let url = format!("unix://{}?db=3", socket.display());
+                    let error = LockManager::connect(&url).await.unwrap_err();
                     assert!(error.is_unavailable(), "{error:?}");
                     assert!(error.to_string().contains("busy running a script"), "{error}");
                 });

@@ -290,19 +290,20 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         return invalid("host and port", failure.reason);
     }
     if failure.reason.contains("refused to switch database") {
-        if failure.reason.contains("Authentication required") {
+        // Blame the URL only if the reply is about the login, the database or SELECT. A server that
+        // is busy with a script refuses SELECT too.
+        let reply = redis_error(&failure).and_then(redis::RedisError::detail);
+        let reply = reply.unwrap_or_default().to_lowercase();
+        if reply.contains("authentication required") {
             return missing();
         }
-        if failure.reason.contains("permission") {
+        if reply.contains("permission") {
             return invalid(
                 "database",
                 "the Redis user lacks permission for SELECT; grant `+select`, or remove the database number from the \
                  URL",
             );
         }
-        // Blame the URL only if the reply is about the database or about SELECT. A server that is
-        // busy with a script refuses SELECT too.
-        let reply = failure.reason.to_lowercase();
         if reply.contains("db index") {
             let reason = format!("the server at {address} refused to select this database; check that it exists");
             return invalid("database", reason);
