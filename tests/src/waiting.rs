@@ -1,5 +1,6 @@
 //! Waits for a condition with a deadline, instead of a fixed sleep.
 
+use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -47,13 +48,19 @@ pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl F
 pub struct Stopwatch {
     start: Instant,
     stalled_before: Duration,
+    /// The directory in `/proc` of the thread that started the stopwatch. Only Linux has it.
+    thread: Option<PathBuf>,
+    starved_before: Duration,
 }
 
 impl Stopwatch {
     /// Measures from now on.
     pub fn start() -> Stopwatch {
+        let thread = std::fs::canonicalize("/proc/thread-self").ok();
         Stopwatch {
             stalled_before: stood_still(),
+            starved_before: thread.as_deref().and_then(waited_for_cpu).unwrap_or_default(),
+            thread,
             start: Instant::now(),
         }
     }
@@ -68,11 +75,22 @@ impl Stopwatch {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// Estimates how long the machine has stalled. The measured delay is tripled, because the test,
-    /// the library and the server may each be delayed.
+    /// Estimates how long the machine has stalled.
     pub fn stalled(&self) -> Duration {
-        (3 * stood_still().saturating_sub(self.stalled_before)).min(MAX_STALL)
+        // Tripled, because the test, the library and the server may each be delayed.
+        let overslept = 3 * stood_still().saturating_sub(self.stalled_before);
+        // The scheduler prefers threads that sleep, so one that computes can wait much longer.
+        let starved = self.thread.as_deref().and_then(waited_for_cpu).unwrap_or_default();
+        let starved = starved.saturating_sub(self.starved_before);
+        overslept.max(starved).min(MAX_STALL)
     }
+}
+
+/// Returns the total time for which `thread` was ready to run but had no CPU.
+/// See <https://docs.kernel.org/scheduler/sched-stats.html>.
+fn waited_for_cpu(thread: &Path) -> Option<Duration> {
+    let statistics = std::fs::read_to_string(thread.join("schedstat")).ok()?;
+    statistics.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 /// Returns the total time by which a background thread has overslept since the first call.
