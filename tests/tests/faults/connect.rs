@@ -318,7 +318,7 @@ async fn maxclients_error_names_setting() {
 #[tokio::test]
 async fn disabled_command_error_names_cause_without_password() {
     for (command, rest, text) in [
-        ("HELLO", "?protocol=resp3", "lacks a required command"),
+        ("HELLO", "?protocol=resp3", "remove `protocol`"),
         ("SELECT", "/3", "remove the database number"),
     ] {
         let server = RedisServer::start_with(|config| {

@@ -106,7 +106,13 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         let advice = "nothing is listening at the configured address; check that the Redis server is running";
         return (Transient, No, advice);
     }
-    if detail_contains(error, "unknown command") || error.kind() == ErrorKind::RESP3NotSupported {
+    // The redis crate recognizes a missing HELLO only in the wording of Redis 6.2, and then drops
+    // the reply.
+    if error.kind() == ErrorKind::RESP3NotSupported || detail_contains(error, "unknown command 'HELLO'") {
+        let advice = "the Redis server does not support RESP3; remove `protocol` from the URL";
+        return (Permanent, No, advice);
+    }
+    if detail_contains(error, "unknown command") {
         return (Permanent, No, unknown_command(error));
     }
     if detail_contains(error, "max number of clients") {
@@ -268,6 +274,7 @@ mod tests {
             let error = redis::make_extension_error(ERR.to_owned(), Some(reply));
             let text = format!("{:?}", classify(without_login(error)));
             assert!(text.contains(name) && !text.contains("correct-horse"), "{text}");
+            assert!(text.contains("lacks a required command"), "{text}");
         }
     }
 
