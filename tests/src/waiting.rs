@@ -50,7 +50,7 @@ pub struct Stopwatch {
     stalled_before: Duration,
     /// The directory in `/proc` of the thread that started the stopwatch. Only Linux has it.
     thread: Option<PathBuf>,
-    starved_before: Duration,
+    cpu_wait_before: Duration,
 }
 
 impl Stopwatch {
@@ -59,7 +59,7 @@ impl Stopwatch {
         let thread = std::fs::canonicalize("/proc/thread-self").ok();
         Stopwatch {
             stalled_before: stood_still(),
-            starved_before: thread.as_deref().and_then(waited_for_cpu).unwrap_or_default(),
+            cpu_wait_before: thread.as_deref().and_then(total_cpu_wait).unwrap_or_default(),
             thread,
             start: Instant::now(),
         }
@@ -75,20 +75,20 @@ impl Stopwatch {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// Estimates how long the machine has stalled.
+    /// Estimates how long the machine has stalled, or the starting thread has waited for a CPU.
     pub fn stalled(&self) -> Duration {
         // Tripled, because the test, the library and the server may each be delayed.
         let overslept = 3 * stood_still().saturating_sub(self.stalled_before);
         // The scheduler prefers threads that sleep, so one that computes can wait much longer.
-        let starved = self.thread.as_deref().and_then(waited_for_cpu).unwrap_or_default();
-        let starved = starved.saturating_sub(self.starved_before);
-        overslept.max(starved).min(MAX_STALL)
+        let cpu_wait = self.thread.as_deref().and_then(total_cpu_wait).unwrap_or_default();
+        let cpu_wait = cpu_wait.saturating_sub(self.cpu_wait_before);
+        overslept.max(cpu_wait).min(MAX_STALL)
     }
 }
 
 /// Returns the total time for which `thread` was ready to run but had no CPU.
 /// See <https://docs.kernel.org/scheduler/sched-stats.html>.
-fn waited_for_cpu(thread: &Path) -> Option<Duration> {
+fn total_cpu_wait(thread: &Path) -> Option<Duration> {
     let statistics = std::fs::read_to_string(thread.join("schedstat")).ok()?;
     statistics.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
 }
