@@ -140,7 +140,7 @@ async fn server_busy_with_script_is_unavailable() {
                     // A busy server also refuses SELECT, although the database exists. The words in
                     // this address must not be mistaken for the server's reply.
                     let socket = server.socket().with_file_name("select-permission.sock");
-                    std::fs::hard_link(server.socket(), &socket).unwrap();
+                    std::os::unix::fs::symlink(server.socket(), &socket).unwrap();
                     let url = format!("unix://{}?db=3", socket.display());
                     let error = LockManager::connect(&url).await.unwrap_err();
                     assert!(error.is_unavailable(), "{error:?}");
