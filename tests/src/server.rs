@@ -216,6 +216,13 @@ impl RedisServer {
             .sum()
     }
 
+    /// Waits until the wait queue of `key` is empty. A waiter that has timed out leaves it in the
+    /// background, and until then a release grants it the lock.
+    pub async fn until_no_waiter(&self, key: &str) {
+        let is_empty = async || self.queue_length(key) == 0;
+        crate::eventually("the wait queue is empty", crate::TIMEOUT, is_empty).await;
+    }
+
     /// The last stream id from which a fencing token was made, in the default namespace. Each
     /// executed acquire changes it.
     pub fn last_fence_id(&self) -> Option<String> {

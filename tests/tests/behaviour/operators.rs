@@ -214,6 +214,7 @@ async fn foreign_key_without_ttl_blocks_until_force_release() {
     assert_eq!(holder.remaining(), Duration::MAX);
     let refused = fixture.manager().lock("job").wait(ms(200)).acquire().await;
     assert!(refused.unwrap_err().is_conflict());
+    fixture.server().unwrap().until_no_waiter("job").await;
     assert!(fixture.manager().force_release("job").await.unwrap());
     assert!(!fixture.server().unwrap().exists("lock:job"));
 }

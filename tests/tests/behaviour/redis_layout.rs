@@ -303,6 +303,7 @@ async fn released_locks_leave_only_prefixed_helper_keys() {
             .wait(ms(20))
             .acquire();
         assert!(waiter.await.unwrap_err().is_conflict());
+        server.until_no_waiter(&format!("job:{number}")).await;
         guard.release().await.unwrap();
     }
     let left = server.keys();
