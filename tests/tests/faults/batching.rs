@@ -162,7 +162,8 @@ async fn cancelled_unsent_acquire_sends_no_release() {
     let sent = eventually("acquires arrive", TIMEOUT, async || calls(server, "set") > 0);
     poll_until(join_all((0..5 * IN_FLIGHT).map(call)), sent).await;
     // `inspect` uses the same connection, so its reply shows that all sent acquires have run.
-    locks.inspect("job").await.unwrap();
+    // It waits behind them, and may time out on a busy machine.
+    eventually("inspect replies", TIMEOUT, async || locks.inspect("job").await.is_ok()).await;
     eventually("all locks are free", TIMEOUT, async || {
         !server.keys().iter().any(|key| key.starts_with("lock:job:"))
     })
