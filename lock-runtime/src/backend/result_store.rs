@@ -6,10 +6,11 @@ use super::{AfterRelease, BackendFuture, Claim};
 use crate::once::record::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
-    /// Caches the result of a call, and releases the lock if `release` is `Some`. Returns true if
-    /// the result is cached. Changes nothing if the claim no longer holds the lock.
+    /// Caches the result of a call, even if the claim no longer holds the lock, and releases the
+    /// lock if `release` is `Some`. The first result wins: returns false if a different one is
+    /// cached already.
     ///
-    /// `ttl` is the lease's ttl, for a backend that renews the lease before it writes. The result's
+    /// `ttl` is the lease's ttl, as for [`Backend::release`](super::Backend::release). The result's
     /// own lifetime is `result.ttl`.
     fn store<'a>(
         &'a self,

@@ -23,6 +23,8 @@ pub(crate) enum Warning {
     SuccessNotRecorded,
     #[cfg(feature = "once")]
     NotCached,
+    #[cfg(feature = "once")]
+    OtherResultCached,
     #[cfg(feature = "queue")]
     JobFailed,
     #[cfg(feature = "queue")]

@@ -180,17 +180,9 @@ fn start_with_result(
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
-        let stored = match lost {
-            None => store_result(&lease, &result, true, &owned.background).await,
-            Some(_) => Ok(false),
-        };
-        let outcome = if let Ok(true) = stored {
-            ReleaseOutcome::Released
+        let outcome = if store_result(&lease, &result, true, &owned.background).await {
+            lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost)
         } else {
-            let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
-            if let Some(suppressed) = lease.context.warnings.admit(Warning::NotCached) {
-                lease.telemetry.not_cached(lease.key(), &reason, suppressed);
-            }
             release(&owned, &lease, lost, &[]).await
         };
         drop((held, released));
@@ -198,15 +190,14 @@ fn start_with_result(
     }))
 }
 
-/// Caches the body's result without releasing the lease, which a re-entrant guard still holds.
-/// Returns `None` if there is no result.
+/// Caches the body's result without releasing the lease, because a re-entrant guard still holds it
+/// or a shutdown has released it. Returns `None` if there is no result.
 #[cfg(feature = "once")]
 pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
     let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
     Some(PendingRelease::until_answered(start_for(leases, keys, async move {
-        // Ignore a failure here: the final release stores the result again, and reports failures.
-        drop(store_result(&lease, &result, false, &background).await);
+        store_result(&lease, &result, false, &background).await;
         ReleaseOutcome::Released
     })))
 }
@@ -217,32 +208,42 @@ pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingR
 }
 
 /// Caches the result, and releases the lock in the same request if `must_release` is set. Retries
-/// for up to one ttl, and keeps the lock in the meantime. Returns whether the result was stored.
+/// for up to one ttl, and keeps the lock in the meantime. Returns false if all attempts failed.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
     result: &crate::once::record::NewResult,
     must_release: bool,
     background: &Arc<crate::background::runtime::BackgroundRuntime>,
-) -> Result<bool, BackendError> {
+) -> bool {
     let (backend, claim, ttl) = (&lease.context.backend, &lease.claim, lease.options.ttl);
     let Some(results) = &lease.context.capabilities.results else {
-        return Ok(false);
+        return false;
     };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
-    crate::backend::retry_transient(&deadline, || async {
+    let stored = crate::backend::retry_transient(&deadline, || async {
         let release = must_release.then(|| lease.after_release());
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // Renew the lease, so that the lock does not expire while storing the result is
             // retried. This works even if storing failed because the server is out of memory.
-            // Ignore the renewal's reply: if the lock is lost, the next `store` detects that.
+            // Ignore the renewal's reply: the result is stored even if the lock is lost.
             drop(futures_util::StreamExt::next(&mut backend.renew(&[(claim, ttl)], timeout())).await);
         }
         stored
     })
-    .await
+    .await;
+    match &stored {
+        Ok(true) => {}
+        Ok(false) => {
+            if let Some(suppressed) = lease.context.warnings.admit(Warning::OtherResultCached) {
+                lease.telemetry.other_result_cached(lease.key(), suppressed);
+            }
+        }
+        Err(failure) => lease.report_not_cached(&failure.reason),
+    }
+    stored.is_ok()
 }
 
 async fn release(

@@ -21,7 +21,7 @@ use crate::lease::handle::LeaseHandle;
 use crate::lease::run::run_while_held;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::once::record::{PendingResult, ReadResult, ResultSpec};
-use crate::options::{CallOptions, MAX_DURATION};
+use crate::options::{CallOptions, MAX_DURATION, OnLost};
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
 /// return type that cannot be cached causes a single compile error, which points at that type.
@@ -39,7 +39,8 @@ impl LockManager {
     /// last success and attempts, so that the job runs again in the current period. Returns true if
     /// something was removed.
     ///
-    /// A `cron` job counts as new afterwards, and may wait for its next planned time.
+    /// A `cron` job counts as new afterwards, and may wait for its next planned time. A call that
+    /// is still retrying to store its result can bring it back, for up to one ttl.
     ///
     /// ```
     /// use std::time::Duration;
@@ -117,6 +118,11 @@ impl LockManager {
             && (result_codec.is_success)(output)
             && pending.committed.get().is_none()
         {
+            // With `OnLost::Abort`, a body that has lost its lease has no output.
+            if options.on_lost == OnLost::Continue && lease.inner().finish().is_some() {
+                lease.inner().report_not_cached("the lease was already lost");
+                return Ok(outcome);
+            }
             // Serializing runs user code, which may panic. So first store an error as the result.
             // After a panic, later calls get that error instead of running the body again.
             pending.set(Err("the result's `Serialize` or `Deserialize` implementation panicked"));

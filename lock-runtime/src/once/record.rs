@@ -5,8 +5,8 @@
 //! {"function":"shop::charge","fingerprint":"9f86d0…","ttl_ms":86400000,"value":{"receipt":7}}
 //! ```
 //!
-//! Do not add a timestamp: `Tie::with_result` and the release both send the record, and PostgreSQL
-//! checks that the two copies are equal.
+//! Do not add a timestamp: `Tie::with_result` and the release both send the record, and the server
+//! compares the two copies to tell a repeat from a different result.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -51,8 +51,9 @@ impl LockRequest {
     /// panic, a lost lease or a crash, nothing is cached, so the next call runs its body. If a call
     /// is already waiting, it runs its body immediately.
     ///
-    /// The lock is held until the result is stored. If storing does not succeed within the lock's
-    /// ttl, a warning is logged, and the next call runs its body again.
+    /// The call returns when the result is stored. That is retried for the lock's ttl, even if the
+    /// lease expires meanwhile, and never replaces another result. If it fails, a warning is
+    /// logged, and the next call runs its body again.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///

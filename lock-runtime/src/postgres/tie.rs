@@ -81,8 +81,9 @@ impl Tie {
     /// result are then committed atomically, even if the process is killed.
     ///
     /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
-    /// later calls get `value`, whatever the body returns afterwards. The statement fails if this
-    /// call has already cached a different value.
+    /// later calls get `value`, whatever the body returns afterwards. If the key already has a
+    /// cached result, even an equal one, the work is done: the statement fails with the SQLSTATE
+    /// `23505`, and the transaction cannot commit.
     ///
     /// ```
     /// use lock_runtime::postgres::Tie;

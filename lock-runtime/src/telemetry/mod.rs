@@ -149,6 +149,14 @@ impl Telemetry {
     }
 
     #[cfg(feature = "once")]
+    pub(crate) fn other_result_cached(&self, key: &Key, suppressed: u64) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), suppressed, "a different result was cached first, and later calls get \
+                that one; if it is from another call, the body has run twice");
+        });
+    }
+
+    #[cfg(feature = "once")]
     pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
             warn!(

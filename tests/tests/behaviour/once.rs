@@ -5,7 +5,7 @@ use std::ffi::CString;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, ms, soon};
 use lock_tests::{Fixture, each_backend, spawn, within};
 use serde::de::DeserializeOwned;
@@ -70,18 +70,49 @@ async fn error_panic_and_cancellation_are_not_cached() {
 }
 
 #[tokio::test]
-async fn result_after_lost_lease_is_not_cached() {
+async fn result_returned_after_lost_lease_is_not_cached() {
     each_backend(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let body = async {
             two.force_release(KEY).await.unwrap();
-            Ok::<u32, BodyError>(1)
+            assert!(current().unwrap().extend().await.unwrap_err().is_lost());
+            Ok::<u32, BodyError>(7)
         };
-        // The call returns either its result or `Lost`, depending on when it notices the loss.
-        drop(one.lock(KEY).run_once(DAY, body).await);
-        let ran = Count::default();
-        job(two, &ran).await.unwrap().unwrap();
-        assert_eq!(ran.get(), 1);
+        let first = one.lock(KEY).continue_when_lost().run_once(DAY, body);
+        assert_eq!(first.await.unwrap().unwrap(), 7);
+        assert_eq!(job(two, &Count::default()).await.unwrap().unwrap(), 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn first_result_wins_although_its_lock_has_a_successor() {
+    each_backend(async |fixture| {
+        for first in [0, 1] {
+            let gates = [Gate::default(), Gate::default()];
+            let mut calls = Vec::new();
+            for (number, locks) in [fixture.manager(), fixture.another_manager()].into_iter().enumerate() {
+                // The first holder does not notice this, because no renewal is due.
+                fixture.another_manager().force_release(KEY).await.unwrap();
+                let gate = gates[number].clone();
+                calls.push(Some(spawn(locks.lock(KEY).ttl(DAY).run_once(DAY, async move {
+                    gate.pass().await;
+                    Ok::<usize, ()>(number)
+                }))));
+                gates[number].entered().await;
+            }
+            for number in [first, 1 - first] {
+                gates[number].open();
+                assert_eq!(calls[number].take().unwrap().await.unwrap().unwrap(), Ok(number));
+                assert_eq!(held(fixture.manager(), KEY).await, calls[1].is_some());
+            }
+            let repeat = fixture
+                .manager()
+                .lock(KEY)
+                .run_once(DAY, async { Err::<usize, ()>(()) });
+            assert_eq!(repeat.await.unwrap(), Ok(first));
+            fixture.manager().forget(KEY).await.unwrap();
+        }
     })
     .await;
 }

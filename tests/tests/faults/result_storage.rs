@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{LockError, LockManager, current};
 use lock_tests::common::ms;
-use lock_tests::{Fixture, RedisServer, TIMEOUT, Topology, spawn, within};
+use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, spawn, within};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 const NIGHTS: usize = 100;
 const REMEMBERED: Duration = Duration::from_secs(3 * 24 * 60 * 60);
@@ -21,7 +23,7 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
     let mut results = Vec::new();
     for night in 0..NIGHTS {
         let job = async {
-            tokio::time::sleep(ms(10)).await;
+            sleep(ms(10)).await;
             successes[night].fetch_add(1, Ordering::SeqCst);
             Ok::<_, LockError>(night * 7)
         };
@@ -52,7 +54,7 @@ async fn once_body_succeeds_once_despite_crashes_and_outage() {
     let is_over = |night: usize| successes[night].load(Ordering::SeqCst) > 0;
     lock_tests::eventually("the middle", TIMEOUT, async || is_over(NIGHTS / 2)).await;
     server.pause();
-    tokio::time::sleep(OUTAGE).await;
+    sleep(OUTAGE).await;
     server.resume();
     // This replica starts with the first night when the others are halfway through.
     replicas.push(start(connect().await));
@@ -82,6 +84,37 @@ async fn lock_is_held_until_out_of_memory_server_stores_result() {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     let again = locks.lock("job").run_once(REMEMBERED, async { Ok::<_, LockError>(8) });
     assert_eq!(again.await.unwrap().unwrap(), 7);
+}
+
+#[tokio::test]
+async fn result_is_stored_after_outage_that_outlasts_its_lease() {
+    const TTL: Duration = Duration::from_secs(12);
+    let test = async |topology| {
+        let fixture = Fixture::remote(topology, Duration::ZERO).await;
+        let set_down = |is_down| fixture.proxies().iter().for_each(|proxy| proxy.refuse(is_down));
+        let (send_expiry, expiry) = oneshot::channel();
+        let body = async {
+            // Use up half of the lease, so that it expires long before storing is given up.
+            sleep(TTL / 2).await;
+            set_down(true);
+            fixture.proxies().iter().for_each(Proxy::cut);
+            send_expiry.send(current().unwrap().remaining()).unwrap();
+            Ok::<u32, ()>(1)
+        };
+        let recover = async {
+            sleep(expiry.await.unwrap() + ms(500)).await;
+            set_down(false);
+        };
+        let first = fixture.manager().lock("job").ttl(TTL).never_renew();
+        assert_eq!(
+            tokio::join!(first.run_once(REMEMBERED, body), recover).0.unwrap(),
+            Ok(1)
+        );
+        let repeat = fixture.another_manager().lock("job");
+        let repeat = repeat.run_once(REMEMBERED, async { Ok::<u32, ()>(2) }).await;
+        assert_eq!(repeat.unwrap(), Ok(1), "{topology:?}");
+    };
+    tokio::join!(test(Topology::Redis), test(Topology::Postgres));
 }
 
 #[tokio::test]
@@ -126,7 +159,7 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     let first = request("job").run_once(REMEMBERED, async {
         let before = proxy.requests_with("lock:job");
         while proxy.requests_with("lock:job") == before {
-            tokio::time::sleep(ms(1)).await;
+            sleep(ms(1)).await;
         }
         Ok::<_, ()>(1)
     });

@@ -1,7 +1,10 @@
 //! `Tie::with_result` commits the transaction's writes and the cached result together.
 
+use std::time::Duration;
+
 use lock_runtime::postgres::Tie;
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::{Fixture, TIMEOUT, Topology, eventually};
 use tokio_postgres::Client;
 
 use crate::support::*;
@@ -65,18 +68,66 @@ async fn result_is_cached_only_if_open_transaction_later_commits() {
 }
 
 #[tokio::test]
-async fn with_result_rejects_wrong_type_second_value_and_missing_once() {
+async fn second_result_fails_whatever_its_value() {
     each_way(async |fixture| {
         let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
+        for (between, second, is_cached) in [("COMMIT; BEGIN", 7, true), ("COMMIT; BEGIN", 8, true), ("", 7, false)] {
+            let body = async {
+                let tie = Tie::current().unwrap();
+                client.batch_execute("BEGIN").await.unwrap();
+                run_tie(&client, &tie.with_result(&7).unwrap()).await.unwrap();
+                client.batch_execute(between).await.unwrap();
+                let refused = run_tie(&client, &tie.with_result(&second).unwrap()).await;
+                client.batch_execute("COMMIT").await.unwrap();
+                refused.map(|()| 0)
+            };
+            let error = locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap_err();
+            assert_says(error.as_db_error().unwrap(), "already done");
+            let repeat = locks.lock("payment").run_once(LONG, async { Err::<u32, _>(()) });
+            assert_eq!(repeat.await.unwrap().ok(), is_cached.then_some(7));
+            locks.forget("payment").await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn late_result_is_cached_if_transaction_of_successor_rolls_back() {
+    let fixture = Fixture::remote(Topology::Postgres, Duration::ZERO).await;
+    let (proxy, url) = (&fixture.proxies()[0], fixture.database().unwrap().url());
+    let (direct, client) = (connect(&url).await, session(&url, "BEGIN").await);
+    let first = async {
+        direct.force_release("payment").await.unwrap();
+        let successor = async {
+            run_tie(&client, &Tie::current()?.with_result(&2)?).await.unwrap();
+            Err::<u32, _>(Failed::AfterTie)
+        };
+        // The successor is not nested in this body, because it has another manager.
+        let successor = direct.lock("payment").run_once(LONG, successor);
+        successor.await.unwrap().unwrap_err();
+        Ok::<u32, ()>(1)
+    };
+    let roll_back = async {
+        let is_retried = async || proxy.requests_with("\"release_with_result\"") >= 2;
+        eventually("storing is retried", TIMEOUT, is_retried).await;
+        client.batch_execute("ROLLBACK").await.unwrap();
+    };
+    let first = fixture.manager().lock("payment").ttl(LONG).run_once(LONG, first);
+    assert_eq!(tokio::join!(first, roll_back).0.unwrap(), Ok(1));
+    let repeat = direct.lock("payment").run_once(LONG, async { Ok::<u32, ()>(3) });
+    assert_eq!(repeat.await.unwrap(), Ok(1));
+}
+
+#[tokio::test]
+async fn with_result_rejects_wrong_type_and_missing_once() {
+    each_way(async |fixture| {
+        let locks = fixture.manager();
         let body = async {
             let tie = Tie::current()?;
             assert_says(
                 &tie.with_result("seven").unwrap_err(),
                 "does not match the function's `Ok` type",
             );
-            run_tie(&client, &tie.with_result(&7)?).await.unwrap();
-            let second = run_tie(&client, &tie.with_result(&8)?).await.unwrap_err();
-            assert_says(second.as_db_error().unwrap(), "already cached another result");
             Ok::<u32, LockError>(7)
         };
         locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();

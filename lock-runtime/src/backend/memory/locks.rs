@@ -250,16 +250,12 @@ impl LockTable {
     }
 
     #[cfg(feature = "once")]
-    pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
+    pub(super) fn store_result(&self, name: &str, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
-        let lock = state.held_lock(claim.name(), now);
-        let holds = lock.is_some_and(|lock| lock.holder_index(&claim.value).is_some());
-        if holds {
-            state.results.retain(|_, (_, until)| *until > now);
-            let stored = (result.into(), now.plus(result_ttl));
-            state.results.insert(claim.name().to_owned(), stored);
-        }
-        holds
+        state.results.retain(|_, (_, until)| *until > now);
+        let entry = state.results.entry(name.to_owned());
+        let (cached, _) = entry.or_insert_with(|| (result.into(), now.plus(result_ttl)));
+        **cached == *result
     }
 
     #[cfg(feature = "once")]

@@ -187,11 +187,11 @@ impl crate::backend::ResultStore for MemoryBackend {
         _timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         let now = Clock::for_caller().now();
-        let is_stored = self.store.store_result(claim, &result.record, result.ttl, now);
-        if let (true, Some(after)) = (is_stored, release) {
+        let is_first = self.store.store_result(claim.name(), &result.record, result.ttl, now);
+        if let Some(after) = release {
             self.store.release(claim, Release::new(after), now);
         }
-        ready(Ok(is_stored))
+        ready(Ok(is_first))
     }
 
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {

@@ -8,7 +8,7 @@ use super::client::batch::command;
 use super::scripts::TokenArg;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
-    Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, Renewed, ResultStore,
+    Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, ResultStore,
 };
 use crate::background::runtime::Deadline;
 use crate::once::record::NewResult;
@@ -89,9 +89,9 @@ impl RedisBackend {
         Ok(Acquired::Cached(Some(record.into())))
     }
 
-    /// Stores the result with single-key requests: a renewal, a SET, and the release if `release`
-    /// is set. This is used when there is no release, or when the release script
-    /// cannot run, for example because its keys are on several nodes.
+    /// Stores the result with single-key requests, and then releases the lock if `release` is set.
+    /// This is used when there is no release, or when the release script cannot run, for example
+    /// because its keys are on several nodes.
     async fn write_result_in_steps(
         &self,
         claim: &Claim,
@@ -101,18 +101,20 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<bool> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        // Renew the lease first. That checks that the claim still holds the lock, and keeps it held
-        // during the SET below. If the claim no longer holds the lock, write nothing, and return
-        // whether this result is already stored.
-        if self.renew_batch(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
-            return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));
-        }
-        let set = command(("SET", names.result(name), &result.record, "PX", millis(result.ttl)));
-        topology.run_command(name, &set, deadline).await?;
+        let set = command((
+            "SET",
+            names.result(name),
+            &result.record,
+            "NX",
+            "PX",
+            millis(result.ttl),
+        ));
+        let is_first = topology.run_command(name, &set, deadline).await? != Value::Nil
+            || self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record);
         if let Some(after) = release {
             // A failed release is retried in the background.
             drop(self.release(claim, Release::new(after), ttl).await);
         }
-        Ok(true)
+        Ok(is_first)
     }
 }

@@ -345,6 +345,14 @@ impl LeaseInner {
         }
     }
 
+    /// Warns that the body's result may not have been cached.
+    #[cfg(feature = "once")]
+    pub(crate) fn report_not_cached(&self, reason: &str) {
+        if let Some(suppressed) = self.context.warnings.admit(Warning::NotCached) {
+            self.telemetry.not_cached(self.key(), reason, suppressed);
+        }
+    }
+
     /// Marks the lease as released, which ends renewals. Returns true only for the first caller,
     /// who must then release the lock.
     pub(crate) fn start_release(&self) -> bool {

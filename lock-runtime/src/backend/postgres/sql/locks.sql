@@ -87,9 +87,9 @@ BEGIN
       CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
-    IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
-      RAISE 'the call with fencing token % has already cached another result; store the result only once, in the last transaction of the body',
-        lease_fence USING ERRCODE = 'unique_violation';
+    IF NOT distributed_lock.store_result(lock_name, request) THEN
+      RAISE 'the work for this key is already done, so this transaction must not commit; do not retry it, but call the '
+        'locked function again to get the cached result' USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
   -- Limit the transaction's idle time to the lease's ttl, unless it already has a lower limit ('0'
@@ -584,46 +584,43 @@ CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 
--- Caches the result of a call. A committed result is never overwritten before it expires. Returns
--- the result that is now cached.
+-- Caches the result of a call. Returns false, and changes nothing, if the lock already has one.
 CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb)
-RETURNS text LANGUAGE plpgsql AS $$
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO distributed_lock.expiring_value
   VALUES ('result', lock_name, request->>'result',
     clock_timestamp() + distributed_lock.from_ms((request->'result_ms')::bigint))
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until
   WHERE expiring_value.until <= clock_timestamp();
-  IF FOUND THEN
-    RETURN request->>'result';
-  END IF;
-  RETURN (SELECT value FROM distributed_lock.expiring_value WHERE kind = 'result' AND key = lock_name);
+  RETURN FOUND;
 END $$;
 
--- Caches a call's result, and releases the lock unless `keep_ms` is null. If the request's token no
--- longer holds the lock, changes nothing, and returns whether the same result is already cached.
+-- Caches a call's result, even if its claim no longer holds the lock, and releases the lock unless
+-- `keep_ms` is null. Returns false if a different result was cached first.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
+  released jsonb;
 BEGIN
-  IF NOT EXISTS (SELECT FROM holder
-    WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock)
-  THEN
-    RETURN to_jsonb(get_value('result', lock_name) IS NOT DISTINCT FROM request->>'result');
-  END IF;
-  -- Store the result, unless an open tied transaction is caching a result too. That transaction
-  -- holds the advisory lock `result_lock`, and waiting for it would delay all of the manager's
-  -- requests.
+  -- A tied transaction holds `result_lock` while it caches a result, and waiting for it would delay
+  -- all of the manager's requests. If it is the call's own transaction, its end decides whether
+  -- the work was done. If it is a successor's, which may roll back, the client must try again.
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
+  ELSIF NOT EXISTS (SELECT FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid)
+  THEN
+    RETURN '{"is_blocked": true}';
   END IF;
   IF request->>'keep_ms' IS NOT NULL THEN
-    PERFORM release(request, clock);
-  ELSE
+    released := release(request, clock);
+  END IF;
+  -- The release of a held lock has notified the waiters already.
+  IF released IS DISTINCT FROM '"done"' THEN
     PERFORM notify('waiter ' || token) FROM waiters(lock_name);
   END IF;
-  RETURN 'true';
+  RETURN to_jsonb((get_value('result', lock_name) = request->>'result') IS NOT FALSE);
 END $$;
 
 -- Returns how many ms a cached result has left, or NULL if there is none.

@@ -6,8 +6,8 @@
 -- - `kind` is '' or one of these, followed by its arguments:
 --   - 'force': ends all holders, if the lock still has the value `ARGV[1]`.
 --   - 'successor', value, microseconds waited, entry: adds that claim to the wait queue.
---   - 'result', record, ttl in ms: caches a result under `KEYS[5]`. Returns 1 if this or an earlier
---     request has cached it, or 0 if the lock was lost first.
+--   - 'result', record, ttl in ms: caches a result under `KEYS[5]`, even if the claim no longer
+--     holds the lock. Returns 0 if a different result was cached first, else 1.
 --
 -- Otherwise `KEYS[5]` is optional, and stores when the next gap for other lock libraries is due.
 local lock, claim = read_lock(unpack(KEYS, 1, 4)), claim_of(ARGV[1])
@@ -20,16 +20,16 @@ if lock.error then
   return lock.error
 end
 
+local is_first_result
 if kind == 'result' then
-  if not holds then
-    return redis.pcall('GET', KEYS[5]) == ARGV[5] and 1 or 0
-  end
-  local stored = redis.pcall('SET', KEYS[5], ARGV[5], 'PX', ARGV[6])
-  if stored.err then
+  local cached = redis.pcall('GET', KEYS[5])
+  local stored = cached or redis.pcall('SET', KEYS[5], ARGV[5], 'PX', ARGV[6])
+  if has_failed(stored) then
     return stored
   end
-  -- Wake all waiters to read the result. `settle` below notifies the first one.
-  for i = 2, #lock.entries do
+  is_first_result = not cached or cached == ARGV[5]
+  -- Wake all waiters to read the result. If this frees the lock, `settle` below notifies the first.
+  for i = holds and 2 or 1, #lock.entries do
     notify(lock.entries[i])
   end
 elseif kind == 'successor' then
@@ -75,5 +75,8 @@ end
 
 if not settle(lock) and (holds or has_left and not lock.value) then
   redis.pcall('PUBLISH', channel, '')
+end
+if kind == 'result' then
+  return is_first_result and 1 or 0
 end
 return reply
