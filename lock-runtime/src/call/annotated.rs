@@ -301,7 +301,7 @@ impl<R> Call<R> {
             self.phase = CallPhase::Running(LossWatch::New);
             let handle = self.handle.insert(outcome?);
             if self.options.compensates {
-                handle.await_compensation();
+                handle.delay_shutdown();
             }
             // The lease may have expired between the grant and this poll.
             return Poll::Ready(self.ensure_held());

@@ -4,13 +4,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio::task::unconstrained;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
+use crate::lease::commits::Commits;
 use crate::lease::release::{self, PendingRelease, Until};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::options::{ResolvedOptions, StoppedBy};
@@ -26,8 +29,11 @@ pub(crate) struct LeaseHandle {
     /// Keeps the enclosing `shield(…)` future running if its caller drops it. Held from the start
     /// of the body until `compensate` has finished.
     shield: Option<ShieldToken>,
-    /// Makes a shutdown wait for `compensate`, which runs after the release.
-    compensation: Option<TaskTrackerToken>,
+    /// Makes a shutdown wait for what the call does after a loss: its `compensate`, or the rest of
+    /// a body whose commit was running.
+    shutdown: Option<TaskTrackerToken>,
+    /// How many successful commits the body has had the chance to see.
+    commits_seen: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +76,8 @@ impl LeaseHandle {
             active_leases,
             kind: HandleKind::First,
             shield: None,
-            compensation: None,
+            shutdown: None,
+            commits_seen: 0,
         }
     }
 
@@ -144,8 +151,38 @@ impl LeaseHandle {
     }
 
     /// Makes a shutdown wait until this handle is dropped.
-    pub(crate) fn await_compensation(&mut self) {
-        self.compensation = Some(self.inner().context.tasks.token());
+    pub(crate) fn delay_shutdown(&mut self) {
+        self.shutdown = Some(self.inner().context.tasks.token());
+    }
+
+    /// Returns true if a tied transaction has committed since the last poll that left the body
+    /// pending.
+    pub(crate) fn has_new_commit(&self) -> bool {
+        let commits = self.inner().commits();
+        commits.is_some_and(|commits| commits.successes() != self.commits_seen)
+    }
+
+    /// Records that the body is still pending after a poll. `delivered` is the number of successful
+    /// commits before that poll, if it is known.
+    pub(crate) fn mark_commits_seen(&mut self, delivered: Option<u32>) {
+        self.commits_seen = delivered.unwrap_or(self.commits_seen);
+    }
+
+    /// Records that the body has finished. Returns the reason if its output is void, because the
+    /// lease was lost by then and the body has not just committed.
+    pub(crate) fn finish(&self) -> Option<LostReason> {
+        self.inner().finish().filter(|_| !self.has_new_commit())
+    }
+
+    /// Returns a future that waits for the running commits of a lost lease, or `None` if there is
+    /// nothing to wait for. After a timeout, the commits continue in the background.
+    pub(crate) fn wait_for_commits(&mut self) -> Option<BoxFuture<'static, ()>> {
+        let (running, deadline) = self.inner().commits()?.to_await(self.inner().clock.now())?;
+        self.delay_shutdown();
+        let background = Arc::clone(self.background());
+        Some(Box::pin(async move {
+            drop(background.timeout_at(deadline, unconstrained(running.wait())).await);
+        }))
     }
 
     fn release_after(&mut self, end: HoldEnd, until: Until) -> Option<PendingRelease> {
@@ -159,7 +196,9 @@ impl LeaseHandle {
         let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {
-            Arc::clone(&self.active_leases).release(&lease, end, until)
+            let release = Arc::clone(&self.active_leases).release(&lease, end, until);
+            // A shutdown may have released the lease before the body returned its result.
+            release.or_else(|| self.active_leases.store_result(&lease))
         } else if kind == HandleKind::Running {
             self.active_leases.store_result(&lease)
         } else {
@@ -182,7 +221,8 @@ impl Clone for LeaseHandle {
             active_leases: Arc::clone(&self.active_leases),
             kind,
             shield: None,
-            compensation: None,
+            shutdown: None,
+            commits_seen: self.inner().commits().map_or(0, Commits::successes),
         }
     }
 }

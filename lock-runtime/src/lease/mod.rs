@@ -2,6 +2,7 @@
 //! the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
 
 pub(crate) mod active_leases;
+pub(crate) mod commits;
 pub(crate) mod handle;
 pub(crate) mod reentrancy;
 pub(crate) mod release;

@@ -6,17 +6,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::task::unconstrained;
-
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
+use crate::lease::commits::Commits;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy;
 use crate::options::{OnLost, StoppedBy};
-
-/// How long a call waits for a commit in flight after a lost lease has stopped its body.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records how the task that polls a body will be woken if the lease is lost.
 pub(crate) enum LossWatch {
@@ -28,10 +24,13 @@ pub(crate) enum LossWatch {
     /// A re-entrant call waits on this future, because the lease stores only the outermost call's
     /// waker. Boxed to keep the call's future small.
     Waiting(BoxFuture<'static, ()>),
+    /// The lease is lost, and the body is suspended until this future has awaited its commits.
+    Committing(BoxFuture<'static, ()>),
 }
 
 /// Polls `body` to completion. Returns `Err` if the lease was lost first; the caller must then drop
-/// the body.
+/// the body. The one exception is a body whose tied transaction has just committed: it is polled
+/// once more, and if that ends it, its output stands.
 ///
 /// With [`OnLost::Continue`], the body is always polled to completion.
 ///
@@ -61,61 +60,80 @@ pub(crate) fn poll<T>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
     watch: &mut LossWatch,
-    body: Pin<&mut dyn Future<Output = T>>,
+    mut body: Pin<&mut dyn Future<Output = T>>,
     context: &mut Context<'_>,
     output: &mut Poll<T>,
 ) -> Poll<Option<LostReason>> {
     let aborts = on_lost == OnLost::Abort;
-    if let LossWatch::Checked = watch {
-        *watch = LossWatch::New;
-    } else if aborts && let Some(reason) = handle.as_ref().and_then(|handle| handle.inner().loss()) {
-        return Poll::Ready(Some(reason));
-    }
-    if let Some(handle) = handle {
-        handle.begin_body();
-    }
-    let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
-    let poll = || reentrancy::enter(handle, || *output = body.poll(context));
-    match span {
-        None => poll(),
-        Some(span) => span.in_scope(poll),
-    }
-    let Some(handle) = handle.as_ref() else {
-        // Unreachable: a body always has a handle while it is polled.
-        return if output.is_ready() {
-            Poll::Ready(None)
-        } else {
-            Poll::Pending
+    loop {
+        let mut delivered = None;
+        if let Some(handle) = handle {
+            delivered = handle.inner().commits().and_then(Commits::delivered);
+            if let LossWatch::Checked = watch {
+                *watch = LossWatch::New;
+            } else if aborts && let Some(reason) = handle.inner().loss() {
+                ready!(watch.poll_commits(handle, context));
+                if !handle.has_new_commit() {
+                    return Poll::Ready(Some(reason));
+                }
+                // These successes get no further poll, even if another commit hangs.
+                delivered = handle.inner().commits().map(Commits::successes);
+            }
+            handle.begin_body();
+        }
+        let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
+        let mut poll = || reentrancy::enter(handle, || *output = body.as_mut().poll(context));
+        match span {
+            None => poll(),
+            Some(span) => span.in_scope(poll),
+        }
+        let Some(handle) = handle else {
+            // Unreachable: a body always has a handle while it is polled.
+            return if output.is_ready() {
+                Poll::Ready(None)
+            } else {
+                Poll::Pending
+            };
         };
-    };
-    let lease = handle.inner();
-    match output {
-        // `finish` checks the lease again, because it may have expired while the body blocked its
-        // thread.
-        Poll::Ready(_) => {
+        if output.is_ready() {
             if let LossWatch::Registered = watch {
                 // Remove this task's waker from the lease. User code may keep a clone of the
                 // `Lease`, which would otherwise keep the task's memory allocated.
-                drop(lease.body_waker.take());
+                drop(handle.inner().body_waker.take());
             }
-            let lost = lease.finish().filter(|_| aborts);
+            // Check the lease again, because it may have expired while the body blocked its thread.
+            let lost = handle.finish().filter(|_| aborts);
             if lost.is_some() {
                 *output = Poll::Pending;
             }
-            Poll::Ready(lost)
+            return Poll::Ready(lost);
         }
-        Poll::Pending if aborts => {
-            watch.register(handle, context);
-            // Check again, because a loss that happened before `register` has not woken this task.
-            lease
-                .recorded_loss()
-                .map_or(Poll::Pending, |reason| Poll::Ready(Some(reason)))
+        handle.mark_commits_seen(delivered);
+        if !aborts {
+            return Poll::Pending;
         }
-        Poll::Pending => Poll::Pending,
+        watch.register(handle, context);
+        // Check again, because a loss that happened before `register` has not woken this task.
+        if handle.inner().recorded_loss().is_none() {
+            return Poll::Pending;
+        }
     }
 }
 
 impl LossWatch {
+    fn poll_commits(&mut self, handle: &mut LeaseHandle, context: &mut Context<'_>) -> Poll<()> {
+        if !matches!(self, Self::Committing(_))
+            && let Some(commits) = handle.wait_for_commits()
+        {
+            *self = Self::Committing(commits);
+        }
+        if let Self::Committing(commits) = self {
+            ready!(commits.as_mut().poll(context));
+            *self = Self::New;
+        }
+        Poll::Ready(())
+    }
+
     fn register(&mut self, handle: &LeaseHandle, context: &mut Context<'_>) {
         if handle.is_first() {
             handle.inner().body_waker.register(context.waker());
@@ -178,20 +196,21 @@ pub(crate) fn end_call(handle: &mut Option<LeaseHandle>, end: BodyEnd) -> Option
         (_, BodyEnd::Lost(LostReason::Expired) | BodyEnd::Refused) => None,
         (release, _) => release.filter(|release| !release.is_done()),
     };
+    // A body that has ended after the loss may have left a commit running.
+    let commits = matches!(end, BodyEnd::Lost(_))
+        .then(|| handle.wait_for_commits())
+        .flatten();
     let lease = handle.inner();
-    let commits = matches!(end, BodyEnd::Lost(_)).then(|| lease.commits()).flatten();
     if release.is_none() && commits.is_none() {
         return None;
     }
     let (background, now) = (Arc::clone(handle.background()), lease.clock.now());
     let limit = (lease.options.stopped_by == StoppedBy::Caller).then(|| lease.context.request_limit());
     Some(Box::pin(async move {
-        // After a timeout, the commit or release continues in the background. A failed release is
-        // already logged.
         if let Some(commits) = commits {
-            let ended = unconstrained(commits.wait());
-            drop(background.timeout_at(now.plus(COMMIT_TIMEOUT), ended).await);
+            commits.await;
         }
+        // After a timeout, the release continues in the background. A failure is already logged.
         match (release, limit.filter(|limit| *limit < Duration::MAX)) {
             (Some(release), Some(limit)) => drop(background.timeout_at(now.plus(limit), release.wait()).await),
             (Some(release), None) => drop(release.wait().await),

@@ -107,7 +107,7 @@ impl LockManager {
             }
         };
         if options.compensates {
-            lease.await_compensation();
+            lease.delay_shutdown();
         }
         let lease = lease.lease().clone();
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
@@ -119,7 +119,7 @@ impl LockManager {
             && pending.committed.get().is_none()
         {
             // With `OnLost::Abort`, a body that has lost its lease has no output.
-            if options.on_lost == OnLost::Continue && lease.inner().finish().is_some() {
+            if options.on_lost == OnLost::Continue && handle.as_ref().and_then(LeaseHandle::finish).is_some() {
                 lease.inner().report_not_cached("the lease was already lost");
                 return Ok(outcome);
             }

@@ -10,6 +10,8 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
 use tracing::Instrument;
 
 use super::Tie;
@@ -58,8 +60,12 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 /// # Cancel safety
 ///
 /// If [`begin`](Self::begin) is dropped, the transaction is rolled back. A commit that has started
-/// continues in a task of the current tokio runtime. If a lost lease stops the body during a
-/// commit, the locked call waits up to 5 s for it.
+/// continues in a task of the current tokio runtime.
+///
+/// If the lease is lost during a commit, the locked call waits up to 5 s for the commit. If it
+/// succeeds, the body continues without the lock, up to the next `await` that has to wait. So if the
+/// commit is the body's last `await`, the call returns the body's value instead of
+/// [`LockError::Lost`].
 #[must_use = "a transaction is rolled back when it is dropped"]
 pub struct TiedTransaction {
     transaction: Transaction<'static, Postgres>,
@@ -228,23 +234,37 @@ impl TiedTransaction {
     /// Runs the statement `last` and commits, in one round trip.
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
         let Self { mut transaction, tie } = self;
-        let in_flight = tie.lease.inner().begin_commit();
+        let lease = tie.lease;
+        let tokens = (
+            lease.inner().commits_or_init().begin(),
+            lease.inner().context.tasks.token(),
+        );
+        let (reply, outcome) = oneshot::channel();
         let commit = async move {
-            execute(&mut transaction, last + "; COMMIT AND CHAIN").await?;
-            if let (Some(value), Some(pending)) = (result, tie.lease.inner().result.get()) {
-                pending.committed.get_or_init(|| value);
+            let outcome = execute(&mut transaction, last + "; COMMIT AND CHAIN").await;
+            if outcome.is_ok() {
+                if let (Some(value), Some(pending)) = (result, lease.inner().result.get()) {
+                    pending.committed.get_or_init(|| value);
+                }
+                lease.inner().commits_or_init().succeed();
+                // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit
+                // it, because a drop would show up as a rollback in the server's statistics.
+                spawn(transaction.commit());
             }
-            drop(in_flight);
-            // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit it,
-            // because a drop would show up as a rollback in the server's statistics.
-            spawn(transaction.commit());
-            Ok(())
+            drop(reply.send(outcome));
+            drop(tokens);
+            // Poll the body even if it no longer awaits this commit. Otherwise the success would
+            // excuse a poll after a much later loss.
+            lease.inner().body_waker.wake();
         };
         // Commit in a task, so that the reply is read even if the caller is dropped or not polled.
         match Handle::try_current() {
-            Ok(runtime) => runtime.spawn(commit.in_current_span()).await.map_err(io::Error::from)?,
+            Ok(runtime) => drop(runtime.spawn(commit.in_current_span())),
             Err(_) => commit.await,
         }
+        // After a loss the body gets only one poll, so tokio's budget must not make this one yield.
+        let outcome = unconstrained(outcome).await;
+        outcome.map_err(|_| io::Error::other("the task that commits the transaction was cancelled"))?
     }
 }
 

@@ -2,6 +2,7 @@
 //! they need a newer Rust than the library does.
 
 mod layers;
+mod lost_during_commit;
 mod responses;
 mod sqlx_pool;
 mod support;

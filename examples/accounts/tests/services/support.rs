@@ -12,6 +12,8 @@ use sqlx::{Connection, Executor, PgConnection, PgPool};
 /// The timeout for every wait. It leaves enough margin for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
+pub const HOUR: Duration = Duration::from_secs(3_600);
+
 pub struct Bank {
     pub server: PostgresServer,
     /// The pool has only one connection, so that tests notice a transaction that was left open.

@@ -1,19 +1,16 @@
-//! `TiedTransaction`: commits, lost leases, cancellation and misuse.
+//! `TiedTransaction`: commits, cancellation and misuse.
 
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 
 use accounts::{Error, book, pay};
 use lock_runtime::postgres::TiedTransaction;
-use lock_runtime::{LockError, LockManager, current, distributed_lock};
+use lock_runtime::{LockError, LockManager, current};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::{Proxy, eventually, poll_until, within};
 use sqlx::{Executor, PgPool};
-use tokio::sync::oneshot;
 
 use crate::support::*;
-
-const HOUR: Duration = Duration::from_secs(3_600);
 
 #[track_caller]
 fn source<T: std::fmt::Debug>(result: &sqlx::Result<T>) -> &LockError {
@@ -96,63 +93,6 @@ async fn quotes_in_keys_and_results_are_escaped() {
     assert!(bank.locks.forget(text).await.unwrap());
 }
 
-#[distributed_lock(key = "slow", once = "1h", manager = bank.locks, compensate = compensate())]
-async fn pay_until_stopped(bank: &Bank, _alive: oneshot::Sender<()>) -> Result<i64, Error> {
-    let mut tx = TiedTransaction::begin(&bank.pool).await?;
-    let receipt = book(&mut tx, 1, 500).await?;
-    tx.commit_with(receipt).await?;
-    std::future::pending().await
-}
-
-async fn compensate() -> Result<i64, Error> {
-    Ok(-1)
-}
-
-#[tokio::test]
-async fn call_returns_committed_value_if_lease_is_lost_during_commit() {
-    let bank = Bank::open().await;
-    let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel());
-    let lose = async {
-        bank.until_blocked().await;
-        bank.locks.force_release("slow").await.unwrap();
-        stopped.await.unwrap_err();
-        drop(blocker);
-    };
-    let (paid, ()) = tokio::join!(pay_until_stopped(&bank, alive), lose);
-    assert_eq!(paid.unwrap(), 1);
-    assert_eq!(pay_until_stopped(&bank, oneshot::channel().0).await.unwrap(), 1);
-}
-
-#[tokio::test]
-async fn shutdown_waits_for_running_commit() {
-    let bank = Bank::open().await;
-    let (_guard, blocker) = (bank.locks.set_default(), bank.block_commits().await);
-    let stop = async {
-        bank.until_blocked().await;
-        let unblock = async {
-            bank.until("SELECT bool_and(is_released) FROM distributed_lock.holder")
-                .await;
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            drop(blocker);
-        };
-        tokio::join!(bank.locks.shutdown(Duration::ZERO), unblock);
-    };
-    assert_eq!(tokio::join!(pay(&bank.pool, 1, "a", 500), stop).0.unwrap(), 1);
-}
-
-#[tokio::test]
-async fn commit_finishes_while_its_call_is_not_polled() {
-    let bank = Bank::open().await;
-    let (_guard, blocker) = (bank.locks.set_default(), bank.block_commits().await);
-    let mut call = Box::pin(pay(&bank.pool, 1, "a", 500));
-    tokio::select! {
-        result = &mut call => panic!("the commit was not blocked: {result:?}"),
-        () = bank.until_blocked() => drop(blocker),
-    }
-    bank.locks.shutdown(Duration::ZERO).await;
-    assert_eq!(call.await.unwrap(), 1);
-}
-
 #[tokio::test]
 async fn cancelled_begin_stops_waiting_for_pool_connection() {
     let bank = Bank::open().await;
@@ -169,64 +109,30 @@ async fn cancelled_begin_stops_waiting_for_pool_connection() {
 }
 
 #[tokio::test]
-async fn call_with_lost_lease_waits_five_seconds_for_hung_commit() {
-    let bank = Bank::open().await;
-    let (blocker, began) = (bank.block_commits().await, Instant::now());
-    let lose = async {
-        bank.until_blocked().await;
-        bank.locks.force_release("slow").await.unwrap();
-    };
-    let paying = within(SOON, "the call ends", pay_until_stopped(&bank, oneshot::channel().0));
-    assert_eq!(tokio::join!(paying, lose).0.unwrap(), -1);
-    assert!(began.elapsed() >= Duration::from_secs(5));
-    drop(blocker);
-    bank.until("SELECT count(*) = 1 FROM bookings").await;
-    assert_eq!(pay_until_stopped(&bank, oneshot::channel().0).await.unwrap(), 1);
-}
-
-#[tokio::test]
-async fn run_once_returns_value_committed_after_force_release() {
+async fn transaction_retried_after_lost_reply_is_booked_once() {
     let bank = Bank::open().await;
     let proxy = Proxy::to_port(bank.server.port());
     let pool = pool_for(&bank.server.url_at(proxy.port())).await;
-    let (committing, is_committing) = oneshot::channel();
-    let body = async {
-        let tx = TiedTransaction::begin(&pool).await?;
-        proxy.freeze();
-        committing.send(()).unwrap();
-        tx.commit_with(7).await
-    };
-    let lose = async {
-        is_committing.await.unwrap();
-        bank.locks.force_release("late").await.unwrap();
-        proxy.thaw();
-    };
-    let (paid, ()) = tokio::join!(bank.locks.lock("late").run_once(HOUR, body), lose);
-    assert_eq!(paid.unwrap().unwrap(), 7);
-}
-
-#[tokio::test]
-async fn lost_lease_is_reported_only_after_running_commit_finishes() {
-    let bank = Bank::open().await;
-    let (blocker, (alive, stopped)) = (bank.block_commits().await, oneshot::channel::<()>());
-    let body = async {
-        let (_alive, mut tx) = (alive, TiedTransaction::begin(&bank.pool).await?);
+    let attempt = async || {
+        let mut tx = TiedTransaction::begin(&pool).await?;
         book(&mut tx, 1, 500).await?;
-        tx.commit().await
+        tx.commit_with(()).await
     };
-    let call = async { (bank.locks.lock("plain").run(body).await, bank.receipts()) };
-    let lose = async {
-        bank.until_blocked().await;
-        bank.locks.force_release("plain").await.unwrap();
-        stopped.await.unwrap_err();
-        bank.until("SELECT NOT EXISTS (SELECT FROM distributed_lock.holder WHERE NOT is_released)")
-            .await;
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        drop(blocker);
+    let retrying = async {
+        proxy.lose_reply_to("COMMIT");
+        assert!(matches!(attempt().await, Err(sqlx::Error::Io(_))));
+        attempt().await
     };
-    let ((ended, receipts), ()) = tokio::join!(call, lose);
-    assert!(ended.unwrap_err().is_lost());
-    assert_eq!(receipts, "1");
+    let error = bank
+        .locks
+        .lock("a")
+        .run_once(HOUR, retrying)
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert!(error.to_string().contains("already done"), "{error}");
+    bank.locks.lock("a").run_once(HOUR, attempt()).await.unwrap().unwrap();
+    assert_eq!(bank.receipts(), "1");
 }
 
 #[tokio::test]

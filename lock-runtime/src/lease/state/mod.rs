@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, watch};
-use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, Claim, Renewed};
@@ -21,6 +20,7 @@ use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
+use crate::lease::commits::Commits;
 use crate::options::{LeaseOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
@@ -83,8 +83,7 @@ struct Signals {
     lost: Notify,
     /// Updated after each renewal, and when the lease ends. Holds the error if the renewal failed.
     renewals: watch::Sender<Option<String>>,
-    /// The commits of tied transactions that are in flight.
-    commits: TaskTracker,
+    commits: Commits,
 }
 
 struct Progress {
@@ -300,18 +299,15 @@ impl LeaseInner {
         }
     }
 
-    /// Registers a commit in flight. The call and a shutdown wait until the returned tokens are
-    /// dropped.
+    /// Returns the lease's commits, to register one.
     #[cfg(feature = "sqlx")]
-    pub(crate) fn begin_commit(&self) -> [TaskTrackerToken; 2] {
-        [self.signals().commits.token(), self.context.tasks.token()]
+    pub(crate) fn commits_or_init(&self) -> &Commits {
+        &self.signals().commits
     }
 
-    pub(crate) fn commits(&self) -> Option<TaskTracker> {
-        let commits = &self.signals.get()?.commits;
-        // `TaskTracker::wait` returns only after `close`. A closed tracker still counts new tokens.
-        commits.close();
-        (!commits.is_empty()).then(|| commits.clone())
+    /// Returns `None` if no commit was ever registered.
+    pub(crate) fn commits(&self) -> Option<&Commits> {
+        Some(&self.signals.get()?.commits)
     }
 
     pub(crate) fn mark_lost(&self, reason: LostReason) {

@@ -205,15 +205,6 @@ async fn expiry_after_body_has_finished_is_no_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_reports_commits_only_while_they_run() {
-    let lease = lease(&CallOptions::fail());
-    let commit = lease.signals().commits.token();
-    assert!(lease.commits().is_some());
-    drop(commit);
-    assert!(lease.commits().is_none());
-}
-
-#[tokio::test(start_paused = true)]
 async fn renewal_starts_at_most_tenth_of_its_period_early() {
     let (_, manager) = MockBackend::default().manager();
     let lease = unwatched(&manager, &CallOptions::fail().renew_every(ms(50)));
