@@ -187,6 +187,34 @@ async fn locked_row_blocks_no_other_renewal() {
 }
 
 #[tokio::test]
+async fn stalled_renewal_does_not_undo_later_one() {
+    each_way(async |fixture| {
+        let guard = hold(fixture.manager(), "a").await;
+        let token = fixture
+            .manager()
+            .inspect("a")
+            .await
+            .unwrap()
+            .unwrap()
+            .token()
+            .to_owned();
+        let clock = sql(&fixture, "SELECT clock_timestamp()");
+        guard.extend().await.unwrap();
+        let until = || sql(&fixture, "SELECT until FROM distributed_lock.holder");
+        let (confirmed, leases) = (until(), format!(r#"{{"leases": [["lock:a", "{token}", 600000]]}}"#));
+        // The row is updated in another way while a transaction is tied to it.
+        for begin in ["", "BEGIN"] {
+            let transaction = session(fixture.url(), begin).await;
+            tie(&transaction, guard.lease()).await.unwrap();
+            let stalled = format!("SET search_path = distributed_lock; SELECT renew('{leases}', '{clock}')");
+            assert_eq!(sql(&fixture, &stalled), r#"["done"]"#);
+            assert_eq!(until(), confirmed);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     let database = lock_test_postgres::TestDatabase::new();
     let proxy = Proxy::to_port(database.port());

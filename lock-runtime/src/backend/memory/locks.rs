@@ -175,7 +175,9 @@ impl LockTable {
         let Some(index) = lock.holder_index(&claim.value) else {
             return Renewed::Taken;
         };
-        lock.holders[index].expires = now.plus(ttl);
+        // A later renewal may have run since this one read the clock.
+        let holder = &mut lock.holders[index];
+        holder.expires = holder.expires.max(now.plus(ttl));
         Renewed::Extended
     }
 
@@ -588,6 +590,16 @@ mod tests {
         assert!(table.inspect("k", at(1_899)).is_some());
         assert_eq!(table.renew(&claim(1), TTL, at(1_900)), Renewed::Missing);
         assert!(acquire(&table, 2, at(1_900)).is_some());
+    }
+
+    #[test]
+    fn stalled_renewal_does_not_undo_later_one() {
+        let table = LockTable::default();
+        acquire(&table, 1, at(0)).unwrap();
+        for now in [at(900), at(100)] {
+            assert_eq!(table.renew(&claim(1), TTL, now), Renewed::Extended);
+        }
+        assert_eq!(acquire(&table, 2, at(1_899)), None);
     }
 
     #[test]

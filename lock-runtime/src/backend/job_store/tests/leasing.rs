@@ -64,7 +64,8 @@ pub(in crate::backend) async fn first_lease_expiry_does_not_count_as_attempt(fix
     let delay = u64::try_from(retry_delay(delay, 0).as_millis()).unwrap();
     let latest = fixture.count().await.now + delay;
     assert!((before + delay..=latest).contains(&record.at), "{before} {}", record.at);
-    let job = fixture.lease_soon().await;
+    let lease_briefly = async || fixture.lease(&request(1, SHORT)).await.leased.pop();
+    let job = soon("the job is leased again", lease_briefly).await;
     assert_eq!((job.id, job.attempts_made, job.is_suspect), (id, 0, true));
     assert!(fixture.start(&job, SHORT).await);
     fixture.after(SHORT).await;

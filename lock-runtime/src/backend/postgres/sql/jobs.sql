@@ -450,7 +450,8 @@ BEGIN
   WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
-      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint),
+      -- As in `renew`, a stalled extension must not undo a later one.
+      UPDATE job SET state_at = greatest(state_at, clock + from_ms((request->'lease_ms')::bigint)),
         is_started = is_started OR request ? 'starts'
         WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
       -- If another transaction has locked the job's row, store the extension in `expiring_value`

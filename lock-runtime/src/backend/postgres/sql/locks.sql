@@ -413,7 +413,8 @@ END $$;
 
 -- Renews leases, each given as [name, token, ttl in ms]. If another transaction has locked a
 -- lease's row, the reply for that lease is 'locked', because waiting would delay the other
--- renewals.
+-- renewals. A renewal never shortens a lease: it may have stalled since it read `clock`, while a
+-- later one was confirmed.
 CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
@@ -428,11 +429,11 @@ BEGIN
     -- First try a plain UPDATE. It matches only if `xmax` is 0, which means that no transaction has
     -- locked the row, so it need not wait. If it matches nothing, try again with SKIP LOCKED. That
     -- form comes second, because it writes an extra WAL record.
-    UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
+    UPDATE holder SET until = greatest(until, clock + from_ms(lease.ttl_ms))
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
     IF NOT FOUND THEN
-      UPDATE holder SET until = clock + from_ms(lease.ttl_ms) WHERE ctid = (
+      UPDATE holder SET until = greatest(until, clock + from_ms(lease.ttl_ms)) WHERE ctid = (
         SELECT ctid FROM holder
         WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
         FOR NO KEY UPDATE SKIP LOCKED);
