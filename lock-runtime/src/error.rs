@@ -206,8 +206,8 @@ pub enum LockError {
         /// The URL schemes of the backends that support the option.
         backends: &'static str,
     },
-    /// The cached result for this key belongs to another annotated function, or to a call with a
-    /// different `fingerprint`. The body did not run.
+    /// The cached result for this key belongs to a call with a different `fingerprint`. The body did
+    /// not run.
     #[cfg(feature = "once")]
     #[error("the cached result of lock `{key}` does not match this call: {reason}")]
     #[non_exhaustive]
@@ -217,22 +217,26 @@ pub enum LockError {
         /// What differs, and what to do.
         reason: String,
     },
-    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or
-    /// could not be serialized. The body did not run.
+    /// An earlier call succeeded, but its cached result cannot be read: it belongs to another
+    /// annotated function, has a different type, or could not be serialized. The body did not run.
+    ///
+    /// If the function was renamed or moved, add `formerly`. Replicas of the earlier version return
+    /// this error for results of the new one, until the deploy is complete.
     ///
     /// If it is safe to run the function again, delete the result with
     /// [`forget`](crate::LockManager::forget) or `distributed-lock forget`. Otherwise use another
     /// key.
     #[cfg(feature = "once")]
     #[error(
-        "an earlier call for lock `{key}` succeeded, but its cached result cannot be read; if it is safe to run the \
-         call again, delete the result with `LockManager::forget`"
+        "an earlier call for lock `{key}` succeeded, but its cached result cannot be read; {}",
+        after_unreadable(&**.source)
     )]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
         key: Key,
-        /// The deserialization error, or why the earlier call could not cache its value.
+        /// Which function cached the result, the deserialization error, or why the earlier call
+        /// could not cache its value.
         source: Box<dyn Error + Send + Sync>,
     },
     /// The settings of a worker are wrong.
@@ -252,6 +256,27 @@ pub enum LockError {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
     },
+}
+
+/// The source of an [`UnreadableResult`](LockError::UnreadableResult) that another function cached.
+#[cfg(feature = "once")]
+#[derive(Debug, thiserror::Error)]
+#[error("it was cached by another function, `{qualified}`")]
+pub(crate) struct OtherFunction {
+    /// The function's module path and name.
+    pub(crate) path: String,
+    /// The same, including the type of a method.
+    pub(crate) qualified: String,
+}
+
+#[cfg(feature = "once")]
+fn after_unreadable(source: &(dyn Error + 'static)) -> String {
+    match source.downcast_ref() {
+        Some(OtherFunction { path, qualified }) => format!(
+            "give this function another key than `{qualified}`, or add `formerly = \"{path}\"` if that is its old name"
+        ),
+        None => "if it is safe to run the call again, delete the result with `LockManager::forget`".to_owned(),
+    }
 }
 
 fn invalid_key(key: &Key) -> String {

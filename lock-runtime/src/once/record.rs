@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::duration::millis;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
-use crate::error::LockError;
+use crate::error::{LockError, OtherFunction};
 use crate::key::Key;
 use crate::sync::Mutex;
 
@@ -113,10 +113,17 @@ impl ResultSpec {
             source,
         };
         let fields: Fields = serde_json::from_str(record).map_err(|error| unreadable(error.into()))?;
-        if let Some(reason) = self.mismatch(&fields) {
+        if let Some(other) = self.other_function(&fields) {
+            return Err(unreadable(other.into()));
+        }
+        // Compare only if both calls have a fingerprint, because a deploy may have added or removed
+        // the option between them.
+        if let (Some(own), Some(stored)) = (&self.fingerprint, field::<String>(&fields, "fingerprint"))
+            && *own.0 != stored
+        {
             return Err(LockError::ResultMismatch {
                 key: key.clone(),
-                reason,
+                reason: "the earlier call had a different `fingerprint`; use a new key for a new request".to_owned(),
             });
         }
         match fields.get("value") {
@@ -130,25 +137,12 @@ impl ResultSpec {
         }
     }
 
-    fn mismatch(&self, fields: &Fields) -> Option<String> {
-        if let (Some(own), Some(path)) = (self.function, field::<String>(fields, "function")) {
-            let qualified = field(fields, "qualified").unwrap_or_else(|| path.clone());
-            let is_former = own
-                .formerly
-                .iter()
-                .any(|former| *former == path || *former == qualified);
-            if !is_former && qualified != own.qualified_path() {
-                return Some(format!(
-                    "it was cached by `{qualified}`; give each function its own key, or add `formerly = \"{path}\"` if \
-                     that is this function's old name"
-                ));
-            }
-        }
-        // Compare only if both calls have a fingerprint, because a deploy may have added or removed
-        // the option between them.
-        let (own, stored) = (self.fingerprint.as_ref()?, field::<String>(fields, "fingerprint")?);
-        (*own.0 != stored)
-            .then(|| "the earlier call had a different `fingerprint`; use a new key for a new request".to_owned())
+    fn other_function(&self, fields: &Fields) -> Option<OtherFunction> {
+        let (own, path) = (self.function?, field::<String>(fields, "function")?);
+        let qualified = field(fields, "qualified").unwrap_or_else(|| path.clone());
+        let is_former = |former: &&str| *former == path || *former == qualified;
+        let is_own = qualified == own.qualified_path() || own.formerly.iter().any(is_former);
+        (!is_own).then_some(OtherFunction { path, qualified })
     }
 }
 

@@ -242,11 +242,16 @@ async fn run_once_rejects_incompatible_options() {
 }
 
 #[track_caller]
-fn assert_mismatch<T: Debug>(result: Result<T, LockError>, text: &str) {
+fn assert_other_function<T: Debug>(result: Result<T, LockError>, name: &str) {
     let error = result.unwrap_err();
-    assert!(matches!(error, LockError::ResultMismatch { .. }), "{error:?}");
-    assert!(error.to_string().contains(text) && error.key().is_some(), "{error}");
-    assert!(!(error.is_conflict() || error.is_unavailable() || error.is_lost() || error.is_reentered()));
+    assert!(matches!(error, LockError::UnreadableResult { .. }), "{error:?}");
+    let text = error.to_string();
+    assert!(
+        text.contains(name) && text.contains("formerly") && !text.contains("forget"),
+        "{text}"
+    );
+    // A client that gets a 4xx takes a new key, and the work is done twice.
+    assert_eq!((error.http_status(), error.retry_after()), (500, None));
 }
 
 #[distributed_lock(key = "order", once = "1h", manager = locks)]
@@ -268,8 +273,12 @@ async fn bill(locks: &LockManager) -> Result<String, LockError> {
 async fn cached_result_of_other_function_needs_formerly_option() {
     each_backend(async |fixture| {
         charge(fixture.manager()).await.unwrap();
-        assert_mismatch(refund(fixture.another_manager()).await, "behaviour::once::charge");
+        assert_other_function(refund(fixture.another_manager()).await, "behaviour::once::charge");
         assert_eq!(bill(fixture.another_manager()).await.unwrap(), "charged");
+        // During the deploy, a repeat can also reach a replica that has only the old name.
+        fixture.manager().forget("order").await.unwrap();
+        bill(fixture.another_manager()).await.unwrap();
+        assert_other_function(charge(fixture.manager()).await, "behaviour::once::bill");
     })
     .await;
 }
@@ -293,7 +302,7 @@ async fn cached_result_is_shared_across_generics_but_not_types() {
     let locks = LockManager::in_memory();
     Charge(&locks).run(5).await.unwrap();
     assert_eq!(Charge(&locks).run("six").await.unwrap(), "5");
-    assert_mismatch(Refund(&locks).run().await, "::Charge::run`");
+    assert_other_function(Refund(&locks).run().await, "::Charge::run`");
 }
 
 #[tokio::test]
@@ -307,7 +316,13 @@ async fn fingerprints_are_compared_only_when_both_are_set() {
         for _ in 0..2 {
             assert_eq!(pay(locks, "5".to_owned()).await.unwrap(), "5");
         }
-        assert_mismatch(pay(locks, "999".to_owned()).await, "fingerprint");
+        let error = pay(locks, "999".to_owned()).await.unwrap_err();
+        assert!(matches!(error, LockError::ResultMismatch { .. }), "{error:?}");
+        assert!(
+            error.to_string().contains("fingerprint") && error.key().is_some(),
+            "{error}"
+        );
+        assert!(!(error.is_conflict() || error.is_unavailable() || error.is_lost() || error.is_reentered()));
         let body = || async { Ok::<_, ()>(String::new()) };
         assert_eq!(locks.lock("payment").run_once(DAY, body()).await.unwrap().unwrap(), "5");
         let before_deploy = locks
