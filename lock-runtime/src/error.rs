@@ -14,19 +14,22 @@ use crate::key::{Key, Keys};
 /// the predicates, such as [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new
 /// version may add variants.
 ///
+/// An error describes only the call that returned it. "The body did not run" means that call's
+/// body; a body that encloses the call may have done part of its work.
+///
 /// ```
 /// use lock_runtime::LockError;
 ///
 /// fn advice(error: &LockError) -> &'static str {
 ///     if error.is_conflict() || error.is_unavailable() {
-///         "nothing ran, so try again later"
+///         "this body did not run, so try again later"
 ///     } else if error.is_lost() {
 ///         "the body may have run in part"
 ///     } else {
 ///         "read the message"
 ///     }
 /// }
-/// assert_eq!(advice(&LockError::conflict("order:7")), "nothing ran, so try again later");
+/// assert_eq!(advice(&LockError::conflict("order:7")), "this body did not run, so try again later");
 /// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -55,6 +58,9 @@ pub enum LockError {
     },
     /// The backend did not reply, or it refused the request. It may be out of memory, read-only or
     /// still loading its data, or the database user may lack a permission. The body did not run.
+    ///
+    /// [`extend`](crate::Lease::extend) and [`release`](crate::LockGuard::release) also return this
+    /// error, after work under the lock may have been done.
     #[error("lock backend unavailable{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unavailable {

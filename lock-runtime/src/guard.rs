@@ -118,6 +118,7 @@ impl LockGuard {
     ///   the meantime, so your most recent writes may not have been protected by the lock.
     /// - [`LockError::Unavailable`] if the backend did not reply within 1 s, or a little longer if
     ///   it is known to be slow. The release is retried in the background until the ttl expires.
+    ///   Its [`retry_after`](LockError::retry_after) does not mean that your work can be repeated.
     ///
     /// # Cancel safety
     ///

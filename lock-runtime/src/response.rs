@@ -28,6 +28,9 @@ impl LockError {
     /// | `ResultMismatch` | 422 | `INVALID_ARGUMENT` | none |
     /// | [`is_lost`](Self::is_lost), and all others | 500 | `INTERNAL` | none |
     ///
+    /// The status describes only the lock call that failed, and not what an enclosing body has
+    /// done: see [`retry_after`](Self::retry_after).
+    ///
     /// ```
     /// assert_eq!(lock_runtime::LockError::conflict("order:42").http_status(), 409);
     /// ```
@@ -44,8 +47,14 @@ impl LockError {
     }
 
     /// Returns how long a client should wait before it repeats its request, for the header
-    /// `Retry-After`. Returns `None` if a repeat cannot succeed, or if the body may have partly
-    /// run.
+    /// `Retry-After`. Returns `None` if a repeat cannot succeed, or if this call's body may have
+    /// partly run.
+    ///
+    /// Like [`http_status`](Self::http_status), this describes only the lock call that failed. If
+    /// that call is nested in a locked body, or is [`extend`](crate::Lease::extend) or
+    /// [`release`](crate::LockGuard::release), the code before it may have had an effect, which a
+    /// repeat has again. So acquire nested locks before any effect, and convert later errors to a
+    /// status that clients do not retry.
     ///
     /// ```
     /// use lock_runtime::{LockError, LostReason};

@@ -202,6 +202,7 @@ impl Lease {
     /// - [`LockError::Lost`] if the lease is lost or was released. It is never acquired again.
     /// - [`LockError::Unavailable`] within 5 s if the backend fails. The lease is still valid for
     ///   [`remaining`](Self::remaining), and the renewal is retried in the background until then.
+    ///   Its [`retry_after`](LockError::retry_after) does not mean that your work can be repeated.
     ///
     /// # Cancel safety
     ///
