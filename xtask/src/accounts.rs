@@ -19,13 +19,25 @@ pub(crate) fn test(shell: &Shell) -> Result<()> {
     with_database(shell, &mut cargo(shell, "test --locked --no-fail-fast"))
 }
 
+/// Runs the example's tests that need Pgpool-II.
+///
+/// # Errors
+/// When a server is missing, or a test fails.
+pub(crate) fn behind_pgpool(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[packages::POSTGRES, packages::PGPOOL].concat()).provide(shell)?;
+    shell.run(&mut cargo(shell, "test --locked --test pgpool"))
+}
+
 /// Checks the example's format, and runs clippy.
 ///
 /// # Errors
 /// When either check fails.
 pub(crate) fn lint(shell: &Shell) -> Result<()> {
     shell.run(&mut cargo(shell, "fmt --check"))?;
-    shell.run(&mut cargo(shell, "clippy --locked --all-targets -- -D warnings"))
+    shell.run(&mut cargo(
+        shell,
+        "clippy --locked --all-targets --test=* -- -D warnings",
+    ))
 }
 
 /// Runs the tests of a copy that uses sqlx 0.8.

@@ -57,6 +57,14 @@ const PAYMENTS: &[&str] = &[
     "lock-macros/src",
 ];
 
+/// The code that decides which statements a load balancer sees, and its test.
+const PGPOOL: &[&str] = &[
+    "examples/accounts/tests/pgpool.rs",
+    "lock-runtime/src/backend/postgres",
+    "lock-runtime/src/jobs/prepared_job.rs",
+    "lock-runtime/src/postgres",
+];
+
 /// `lock-kubernetes`, the code that it runs on, and its test server.
 const KUBERNETES: &[&str] = &[
     "lock-kubernetes",
@@ -100,6 +108,7 @@ const STEPS: &[Step] = &[
     ("payments", When::Changed(PAYMENTS), |shell| {
         fault_runs::payments(shell, 300)
     }),
+    ("pgpool", When::Changed(PGPOOL), accounts::behind_pgpool),
     ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
     ("etcd", When::Changed(ETCD), etcd::check),
     ("newest kube", When::Thorough, dependencies::newest_kube),

@@ -11,6 +11,7 @@ pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
 /// The harness finds a server's child processes with `pgrep`.
 pub(crate) const POSTGRES: &[Program] = &[("initdb", "postgresql"), ("pgrep", "procps")];
 pub(crate) const PGBOUNCER: &[Program] = &[("pgbouncer", "pgbouncer")];
+pub(crate) const PGPOOL: &[Program] = &[("pgpool", "pgpool2")];
 /// Creates certificates as the PostgreSQL manual does.
 pub(crate) const OPENSSL: &[Program] = &[("openssl", "openssl")];
 /// For the web page of `lock-cli`.
@@ -53,7 +54,7 @@ pub(crate) fn missing(shell: &Shell, needed: &[Program]) -> Missing {
     Missing { programs, prefix }
 }
 
-/// Searches the PATH, and the folders in which Debian puts PostgreSQL and PgBouncer.
+/// Searches the PATH, and the folders in which Debian puts PostgreSQL and its poolers.
 fn is_installed(program: &str) -> bool {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut folders = versions

@@ -28,8 +28,9 @@ pub struct PreparedJob {
 }
 
 impl PreparedJob {
-    /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`.
-    pub const SQL: &str = "SELECT distributed_lock.enqueue($1)";
+    /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`. It
+    /// returns no rows.
+    pub const SQL: &str = "CALL distributed_lock.enqueue($1)";
 
     /// Prepares a job from the future of an annotated function: `PreparedJob::new(send_mail(id))`,
     /// without `.await`. The function's body does not run, and no request is sent.

@@ -29,8 +29,8 @@ pub struct Tie {
 
 impl Tie {
     /// The statement that ties a transaction to the lease. Bind [`value`](Self::value) to `$1`,
-    /// as `text`.
-    pub const SQL: &str = "SELECT distributed_lock.tie($1)";
+    /// as `text`. It returns no rows.
+    pub const SQL: &str = "CALL distributed_lock.tie($1)";
 
     /// The SQLSTATE with which [`Tie::SQL`] fails if the lease is lost. Under `REPEATABLE READ` and
     /// `SERIALIZABLE`, the statement can also fail with `40001` (serialization failure).

@@ -1,4 +1,4 @@
-//! PostgreSQL and PgBouncer servers that a test owns and may break. This is a separate crate,
+//! PostgreSQL servers and poolers that a test owns and may break. This is a separate crate,
 //! because the library's unit tests need it too.
 //!
 //! `POSTGRES_BIN` names the folder with the programs of another version.
@@ -15,4 +15,4 @@ mod server;
 mod server_process;
 
 pub use database::{SharedServer, TestDatabase};
-pub use server::{PgBouncer, PostgresServer};
+pub use server::{PgBouncer, Pgpool, PostgresServer};

@@ -1,4 +1,4 @@
-//! PostgreSQL and PgBouncer. The role `shop` owns the database `shop`, and is not a superuser.
+//! PostgreSQL and its poolers. The role `shop` owns the database `shop`, and is not a superuser.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -182,6 +182,40 @@ impl PgBouncer {
 impl Drop for PgBouncer {
     fn drop(&mut self) {
         self.0.end(Signal::KILL);
+    }
+}
+
+/// A Pgpool-II that sends every read that it may to the standby. It takes calls of user-defined
+/// functions for reads, as it does with the `write_function_list` of many installations.
+#[derive(Debug)]
+pub struct Pgpool(ServerProcess);
+
+impl Pgpool {
+    /// Starts a pooler for a primary and its standby, in either order.
+    pub fn to(servers: [&PostgresServer; 2]) -> Self {
+        let mut process = ServerProcess::new();
+        let (port, folder) = (process.port, process.folder.display());
+        let mut settings = format!(
+            "backend_clustering_mode = 'streaming_replication'\nlisten_addresses = '127.0.0.1'\nport = {port}\n\
+             socket_dir = '{folder}'\npcp_listen_addresses = ''\npcp_socket_dir = '{folder}'\nlogdir = '{folder}'\n\
+             pid_file_name = '{folder}/pgpool.pid'\npool_passwd = ''\nsr_check_user = 'postgres'\n\
+             load_balance_mode = on\nwrite_function_list = 'currval,lastval,nextval,setval'\n"
+        );
+        for (number, server) in servers.into_iter().enumerate() {
+            let (port, weight) = (server.port(), server.sql("SELECT pg_is_in_recovery()::int"));
+            settings += &format!(
+                "backend_hostname{number} = '127.0.0.1'\nbackend_port{number} = {port}\nbackend_weight{number} = {weight}\n"
+            );
+        }
+        process.write("pgpool.conf", &settings);
+        process.write("pcp.conf", "");
+        process.start("pgpool", &["-n", "-f", "pgpool.conf", "-F", "pcp.conf"]);
+        Self(process)
+    }
+
+    /// The URL of the database `shop`.
+    pub fn url(&self) -> String {
+        url(self.0.port, "shop")
     }
 }
 

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use futures_util::future::{OptionFuture, try_join, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{FromSqlOwned, Type};
-use tokio_postgres::{AsyncMessage, Client, Statement};
+use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cancel::{cancel, reported_process};
@@ -35,7 +36,7 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// process `$1`, or in any process of this database if `$1` is NULL.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
-    AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
+    AND starts_with(query, 'CALL distributed_lock.run') AND query_start < now() - interval '50 ms')";
 
 /// Selects three columns: why the server cannot store locks (NULL if it can), whether the schema
 /// exists, and the server process id.
@@ -125,7 +126,7 @@ impl Connection {
         let watched = Arc::clone(&writes);
         let driver = AbortOnDropHandle::new(tokio::spawn(async move { watched.drive(driver).await }));
         let sent = Instant::now();
-        let row = client.query_typed_one(CHECK_SERVER, &[]).await.map_err(classify)?;
+        let row = query_primary(&client, CHECK_SERVER, &[]).await?;
         let round_trip = sent.elapsed();
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
             return Err(BackendError::transient(reason));
@@ -153,8 +154,8 @@ impl Connection {
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
-            let configured = self.client.batch_execute("SELECT distributed_lock.configure(false)");
-            let (statements, ()) = try_join(try_join_all(prepared), configured).await.map_err(classify)?;
+            let configured = query_primary(&self.client, "SELECT distributed_lock.configure(false)", &[]);
+            let (statements, _) = try_join(try_join_all(prepared).map_err(classify), configured).await?;
             self.prepared.get_or_init(|| statements);
         }
         Ok(())
@@ -165,15 +166,12 @@ impl Connection {
     /// `stalled` is unknown, so any slow request of this library in the database counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
-        let row = self
-            .client
-            .query_typed_one(IS_SERVER_SLOW, &[(&process, Type::INT4)])
-            .await;
-        row.and_then(|row| row.try_get(0)).map_err(classify)
+        let row = query_primary(&self.client, IS_SERVER_SLOW, &[(&process, Type::INT4)]).await?;
+        row.try_get(0).map_err(classify)
     }
 
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
-        let row = self.client.query_typed_one(query, &[]).await.map_err(classify)?;
+        let row = query_primary(&self.client, query, &[]).await?;
         row.try_get(0).map_err(classify)
     }
 
@@ -238,4 +236,10 @@ impl Connection {
             Some(())
         }));
     }
+}
+
+/// Runs a query that returns one row. The comment keeps Pgpool-II from sending it to a standby.
+async fn query_primary(client: &Client, query: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> BackendResult<Row> {
+    let query = format!("/*NO LOAD BALANCE*/ {query}");
+    client.query_typed_one(&query, parameters).await.map_err(classify)
 }

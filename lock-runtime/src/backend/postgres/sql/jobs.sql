@@ -16,9 +16,9 @@ BEGIN
 END $$;
 
 -- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so
--- transactions do not block each other. Workers find the job on their next poll.
-CREATE OR REPLACE FUNCTION distributed_lock.enqueue(prepared_job text)
-RETURNS boolean LANGUAGE plpgsql AS $$
+-- transactions do not block each other. Workers find the job on their next poll. Like `tie`,
+-- this is a procedure, so that no load balancer sends it to a standby.
+CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE plpgsql AS $$
 DECLARE
   request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
@@ -31,7 +31,6 @@ BEGIN
       concat(request->>'namespace', request->>'key')),
     distributed_lock.next_position(), request->>'payload', clock, due, due,
     (request->'delay_ms')::bigint, (request->'attempts')::bigint);
-  RETURN true;
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer)
@@ -442,7 +441,7 @@ BEGIN
     IF total >= (request->'limit')::numeric THEN
       RETURN to_jsonb(total);
     END IF;
-    PERFORM enqueue(request::text);
+    CALL enqueue(request::text);
     PERFORM admit((request->>'id')::uuid, NULL);
   WHEN 'has_unfinished' THEN
     RETURN to_jsonb(EXISTS (SELECT FROM job

@@ -54,8 +54,10 @@ END $$;
 -- holder's rows and take over its locks. The rows are locked FOR KEY SHARE, which still allows
 -- renewals. `lease` is the JSON object {names, fence}, with {result, result_ms} to also cache a
 -- result.
-CREATE OR REPLACE FUNCTION distributed_lock.tie(lease text)
-RETURNS boolean LANGUAGE plpgsql
+--
+-- This is a procedure, because a load balancer may send a SELECT to a standby. Pgpool-II also keeps
+-- a transaction's reads on the primary only after a statement that it takes for a write.
+CREATE OR REPLACE PROCEDURE distributed_lock.tie(lease text) LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
   request jsonb := lease;
@@ -102,7 +104,6 @@ BEGIN
   -- The idle timeout does not cover a client that is paused while receiving a large result, so also
   -- set a TCP timeout.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
-  RETURN true;
 END $$;
 
 -- Returns the time at which a holder's lease ends or ended. Normally that is `until`. But

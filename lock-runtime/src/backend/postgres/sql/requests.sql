@@ -188,7 +188,7 @@ BEGIN
   -- change the row's `xmax`, which `open_tie` needs to find the tied session.
   PERFORM pg_stat_clear_snapshot();
   IF ids <@ ARRAY(SELECT backend_xid FROM pg_stat_activity
-    WHERE starts_with(query, 'CALL distributed_lock.')
+    WHERE starts_with(query, 'CALL distributed_lock.run')
       OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = 1819239277))
   THEN
     RETURN false;

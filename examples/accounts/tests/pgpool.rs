@@ -1,0 +1,104 @@
+//! Locks and tied transactions behind Pgpool-II, which sends reads to a standby that lags behind.
+
+use lock_runtime::jobs::PreparedJob;
+use lock_runtime::postgres::{Tie, TiedTransaction};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::{Pgpool, PostgresServer};
+use lock_tests::{TIMEOUT, eventually};
+use sqlx::{Connection, Executor, PgConnection, PgPool};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+#[distributed_lock(key = "mail", on_conflict = "queue")]
+async fn send_mail() -> Result<(), LockError> {
+    Ok(())
+}
+
+/// Runs `test` with either server as Pgpool's first backend, which decides whether the manager
+/// takes it for a pooler. The standby has the table `counter`, and no later change.
+async fn behind_pgpool(test: impl AsyncFn(&PostgresServer, &PgPool, &LockManager) -> Result<(), Error>) {
+    for is_primary_first in [true, false] {
+        let primary = PostgresServer::start();
+        primary.sql("SET ROLE shop; CREATE TABLE counter AS SELECT 0 AS value");
+        let mut standby = primary.standby();
+        standby.set("recovery_min_apply_delay", "1h");
+        let pooler = Pgpool::to(if is_primary_first {
+            [&primary, &standby]
+        } else {
+            [&standby, &primary]
+        });
+        let pool = PgPool::connect(&pooler.url()).await.unwrap();
+        let on_standby = sqlx::query_scalar::<_, bool>("SELECT pg_is_in_recovery()");
+        assert!(on_standby.fetch_one(&pool).await.unwrap());
+        // The first manager installs the schema, and the second finds it.
+        LockManager::connect(pooler.url()).await.unwrap();
+        let locks = LockManager::builder().sqlx_pool(&pool).connect().await.unwrap();
+        let _guard = locks.set_default();
+        test(&primary, &pool, &locks).await.unwrap();
+    }
+}
+
+async fn increment(db: &mut PgConnection) -> sqlx::Result<()> {
+    let value: i32 = sqlx::query_scalar("SELECT value FROM counter")
+        .fetch_one(&mut *db)
+        .await?;
+    db.execute(sqlx::query("UPDATE counter SET value = $1").bind(value + 1))
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn tied_transaction_reads_from_primary() {
+    behind_pgpool(async |primary, pool, locks| {
+        let begun = async || {
+            let mut tx = TiedTransaction::begin(pool).await?;
+            increment(&mut tx).await?;
+            tx.commit().await
+        };
+        let tied_later = async || {
+            let mut tx = TiedTransaction::tie(pool.begin().await?).await?;
+            // On Pgpool-II 4.3.5, a savepoint needs a `BEGIN` that was sent alone.
+            let mut savepoint = tx.begin().await?;
+            increment(&mut savepoint).await?;
+            savepoint.commit().await?;
+            tx.commit().await
+        };
+        let by_statement = async || {
+            let mut tx = pool.begin().await?;
+            tx.execute(sqlx::query(Tie::SQL).bind(Tie::current()?.value())).await?;
+            increment(&mut tx).await?;
+            Ok::<_, Error>(tx.commit().await?)
+        };
+        for _ in 0..3 {
+            locks.lock("counter").run(Box::pin(begun())).await??;
+            locks.lock("counter").run(Box::pin(tied_later())).await??;
+            locks.lock("counter").run(Box::pin(by_statement())).await??;
+        }
+        assert_eq!(primary.sql("TABLE counter"), "9");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn jobs_and_results_are_written_on_primary() {
+    behind_pgpool(async |primary, pool, locks| {
+        let mut tx = pool.begin().await?;
+        let job = PreparedJob::new(send_mail())?;
+        tx.execute(sqlx::query(PreparedJob::SQL).bind(job.value())).await?;
+        tx.commit().await?;
+        let body = async || {
+            let mut tx = TiedTransaction::begin(pool).await?;
+            tx.enqueue(send_mail()).await?;
+            tx.commit_with(7).await
+        };
+        for _ in 0..2 {
+            assert_eq!(locks.lock("order").run_once(TIMEOUT, Box::pin(body())).await??, 7);
+        }
+        let jobs = || primary.sql("SELECT count(*) FROM distributed_lock.job");
+        assert_eq!(jobs(), "2");
+        let done = eventually("the jobs are done", TIMEOUT, async || jobs() == "0");
+        Ok(locks.worker().run_until(done).await?)
+    })
+    .await;
+}
