@@ -2,7 +2,7 @@
 
 use lock_runtime::LockManager;
 use lock_runtime::postgres::Tie;
-use lock_tests::until_renewed;
+use lock_tests::{TIMEOUT, eventually, poll_until, until_renewed, within};
 
 use crate::support::*;
 
@@ -50,6 +50,31 @@ async fn transaction_cannot_commit_after_one_key_is_taken_over() {
             transaction.batch_execute("COMMIT").await.unwrap();
         }
         assert_eq!(sql(&fixture, "SELECT count(*) FROM notes"), "0");
+    })
+    .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn lock_of_client_that_dies_during_tied_statement_becomes_free() {
+    each_way(async |fixture| {
+        let database = fixture.database().unwrap();
+        let proxy = lock_tests::Proxy::to_port(database.port());
+        let guard = hold(fixture.manager(), "a").await;
+        let transaction = session(&database.url_at(proxy.port()), "BEGIN").await;
+        tie(&transaction, guard.lease()).await.unwrap();
+        let sleeping =
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
+        let is_running = eventually("the statement runs", TIMEOUT, async || database.sql(sleeping) == "1");
+        poll_until(transaction.batch_execute("SELECT pg_sleep(600)"), is_running).await;
+        guard.release().await.unwrap();
+        assert!(is_taken(fixture.another_manager(), "a").await);
+        proxy.cut();
+        within(2 * SECOND, "the lock", hold(fixture.another_manager(), "a"))
+            .await
+            .release()
+            .await
+            .unwrap();
     })
     .await;
 }

@@ -104,6 +104,13 @@ BEGIN
   -- The idle timeout does not cover a client that is paused while receiving a large result, so also
   -- set a TCP timeout.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
+  -- Neither timeout covers a client that dies while its statement runs. A server whose operating
+  -- system cannot detect that rejects the setting.
+  BEGIN
+    PERFORM set_config('client_connection_check_interval', '1s', true);
+  EXCEPTION WHEN invalid_parameter_value THEN
+    NULL;
+  END;
 END $$;
 
 -- Returns the time at which a holder's lease ends or ended. Normally that is `until`. But
