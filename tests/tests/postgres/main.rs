@@ -9,6 +9,7 @@
 )]
 
 mod connecting;
+mod copies;
 mod like_psql;
 mod load;
 mod open_ties;
@@ -16,6 +17,7 @@ mod operators;
 mod outages;
 mod prepared_jobs;
 mod schema;
+mod sessions;
 mod support;
 mod tie;
 mod tied_results;

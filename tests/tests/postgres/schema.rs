@@ -25,7 +25,9 @@ async fn limited_role_works_after_documented_grants() {
     each_way_to_own_server(async |server, url| {
         server.sql("CREATE ROLE limited LOGIN");
         let url = url.replace("shop@", "limited@");
-        assert_says(&LockManager::connect(&url).await.unwrap_err(), SCHEMA);
+        let error = LockManager::connect(&url).await.unwrap_err();
+        assert_says(&error, "`distributed-lock schema`");
+        assert!(format!("{error:?}").len() < 500, "{error:?}");
         server.sql(SCHEMA);
         let locks = LockManager::connect_lazy(&url).unwrap();
         assert_says(&locks.lock("a").acquire().await.unwrap_err(), "GRANT");

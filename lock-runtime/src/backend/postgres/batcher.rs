@@ -93,7 +93,13 @@ impl Connector {
             connection = open(longest * 2) => connection,
             connection = second => connection,
         }?;
-        self.has_connected.store(true, Ordering::Relaxed);
+        if !self.has_connected.swap(true, Ordering::Relaxed) && connection.is_serializable {
+            tracing::warn!(
+                "PostgreSQL is behind a pooler and its default isolation level is SERIALIZABLE, so lock requests can \
+                 make the application's transactions fail with 40001; give the lock manager its own role, and run \
+                 `ALTER ROLE … SET default_transaction_isolation = 'read committed'`"
+            );
+        }
         match timeout(longest * 2, self.prepare(&connection)).await {
             Ok(prepared) => prepared.map(|()| connection),
             Err(_) => {

@@ -38,15 +38,17 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.run') AND query_start < now() - interval '50 ms')";
 
-/// Selects three columns: why the server cannot store locks (NULL if it can), whether the schema
-/// exists, and the server process id.
+/// Selects why the server cannot store locks (NULL if it can), whether the schema exists, the server
+/// process id, and the default isolation level. It changes nothing, because others may use the
+/// session too.
 const CHECK_SERVER: &str = "SELECT CASE
+    WHEN version() ~ 'PGlite|Emscripten' THEN 'this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; use a PostgreSQL server, or the URL `memory://`'
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; point the URL at the primary'
-    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; point the URL at the primary, and use a database user that is not read-only'
+    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; point the URL at the primary, and turn `default_transaction_read_only` off for this user'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
-    pg_backend_pid()";
+    pg_backend_pid(), current_setting('default_transaction_isolation')";
 
 /// A connection to the primary. Closed on drop.
 pub(super) struct Connection {
@@ -55,6 +57,9 @@ pub(super) struct Connection {
     pub(super) had_schema: bool,
     /// True if there is a pooler between this client and the server.
     pub(super) is_pooled: bool,
+    /// True if transactions begin as `SERIALIZABLE`, which this client cannot change behind a
+    /// pooler.
+    pub(super) is_serializable: bool,
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
     /// The id of the server process that handled the first query (`pg_backend_pid()`).
@@ -133,9 +138,18 @@ impl Connection {
         }
         // Detect a connection pooler, which reports a fake process id at login.
         let process: i32 = row.try_get(2).map_err(classify)?;
+        let is_pooled = reported_process(&client).await? != Some(process);
+        // The server tracks each serializable transaction, even an empty one. When it runs out of
+        // room for that, it fails the application's transactions with 40001.
+        let isolation: &str = row.try_get(3).map_err(classify)?;
+        if !is_pooled && isolation != "read committed" {
+            let set = client.batch_execute("SET default_transaction_isolation = 'read committed'");
+            set.await.map_err(classify)?;
+        }
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
-            is_pooled: reported_process(&client).await? != Some(process),
+            is_pooled,
+            is_serializable: is_pooled && isolation == "serializable",
             round_trip,
             process,
             prepared: OnceLock::new(),

@@ -23,12 +23,13 @@ pub(super) fn classify(error: Error) -> BackendError {
                 ),
                 "25006" => (
                     Transient,
-                    "; point the URL at the primary, and use a database user that is not read-only",
+                    "; point the URL at the primary, and turn `default_transaction_read_only` off for this user",
                 ),
                 "53100" => (Transient, "; free up disk space on the server"),
                 "53300" => (
                     Transient,
-                    "; raise the connection limit or use a pooler (each lock manager needs up to 5 connections)",
+                    "; raise `max_connections` or the `CONNECTION LIMIT` of the role or database, or use a pooler \
+                     (each lock manager needs up to 5 connections)",
                 ),
                 "55P03" => (
                     Transient,

@@ -342,19 +342,12 @@ impl Backend for PostgresBackend {
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
         Box::pin(async move {
-            self.connect(timeout).await.map_err(|mut failure| {
-                if let Some(part) = error::wrong_part(&failure) {
-                    return invalid(part, failure.reason);
-                }
-                // If the schema is not installed, append the SQL that installs it. Only this
-                // startup check does so, because the SQL is too long to repeat in the error of
-                // every call.
-                if failure.reason.starts_with(schema::NOT_INSTALLED) {
-                    let [head, tail] = ["below", "above"].map(|at| failure.reason.replace(schema::SQL_LOCATION, at));
-                    failure.reason = format!("{head}\n\n{}\n-- {tail}", schema::SCHEMA);
-                }
-                LockError::backend(None, failure.reason, failure.source)
-            })
+            self.connect(timeout)
+                .await
+                .map_err(|failure| match error::wrong_part(&failure) {
+                    Some(part) => invalid(part, failure.reason),
+                    None => LockError::backend(None, failure.reason, failure.source),
+                })
         })
     }
 

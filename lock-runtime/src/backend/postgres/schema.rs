@@ -27,12 +27,6 @@ pub const SCHEMA: &str = concat!(
 /// The schema version, which `sql/tables.sql` writes to the table `version`.
 const VERSION: i32 = 1;
 
-/// The start of the error message that is returned if the database role may not install [`SCHEMA`].
-pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
-
-/// How that message refers to [`SCHEMA`], unless the SQL itself follows.
-pub(super) const SQL_LOCATION: &str = "in `lock_runtime::postgres::SCHEMA`";
-
 /// Returns true if this client can use the schema without an upgrade. Fails if the schema is
 /// missing.
 pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
@@ -62,11 +56,10 @@ const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), 
 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     // No BEGIN is needed, because statements sent in one message run in one transaction.
-    // `RESET ALL` undoes the session settings that this connection may have made for lock requests.
     // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that start
     // together would install the schema one after another, and the last ones would time out.
     let script = format!(
-        "RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
         DO $install$ BEGIN
             PERFORM pg_advisory_xact_lock(1819239274, 0);
             IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
@@ -87,9 +80,12 @@ pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     let mut failure = classify(error);
     if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
         failure.reason = format!(
-            "{NOT_INSTALLED}, and this database role cannot install it (cause: {refusal}); as the database owner, \
-             run the SQL {SQL_LOCATION}, then the GRANT statements in `lock_runtime::guide::postgres`"
+            "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
+             {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \
+             `distributed-lock schema` prints, then the GRANT statements in `lock_runtime::guide::postgres`"
         );
     }
+    // The server's error quotes the whole script, which `Debug` would print.
+    failure.source = None;
     Err(failure)
 }

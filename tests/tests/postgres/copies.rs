@@ -1,0 +1,117 @@
+//! The guide's steps for copies of a database: by logical replication, and from a dump.
+
+use std::sync::{Arc, Mutex};
+
+use lock_runtime::jobs::PreparedJob;
+use lock_runtime::postgres::SCHEMA;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::PostgresServer;
+use lock_tests::{TIMEOUT, eventually};
+use tokio_postgres::types::Type;
+
+use crate::support::*;
+
+const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/postgres.md");
+
+type Sent = Arc<Mutex<Vec<u32>>>;
+
+#[distributed_lock(key = "copied", on_conflict = "queue", manager = locks)]
+async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, number: u32) -> Result<(), LockError> {
+    sent.lock().unwrap().push(number);
+    Ok(())
+}
+
+async fn enqueue(server: &PostgresServer, locks: &LockManager, number: u32) {
+    let job = PreparedJob::new(send(locks, &Sent::default(), number)).unwrap();
+    let client = session(&server.url(), "").await;
+    client
+        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+        .await
+        .unwrap();
+}
+
+/// Returns the cached receipt of the payment, or else `receipt`.
+async fn pay(locks: &LockManager, key: &str, receipt: u32) -> u32 {
+    let paid = locks.lock(key).run_once(LONG, async { Ok::<_, ()>(receipt) });
+    paid.await.unwrap().unwrap()
+}
+
+fn guide_line(start: &str) -> &'static str {
+    GUIDE.lines().find(|line| line.starts_with(start)).unwrap()
+}
+
+#[tokio::test]
+async fn logical_replication_moves_results_jobs_and_locks() {
+    let (mut old, new) = (PostgresServer::start(), PostgresServer::start());
+    old.set("wal_level", "logical");
+    let table = "SET ROLE shop; CREATE TABLE bookings (id int PRIMARY KEY); RESET ROLE";
+    old.sql(&format!("{table}; CREATE PUBLICATION upgrade FOR TABLE bookings"));
+    new.sql(table);
+    let source = old.url().replace("shop@", "postgres@");
+    new.sql(&format!(
+        "CREATE SUBSCRIPTION upgrade CONNECTION '{source}' PUBLICATION upgrade"
+    ));
+    let locks = connect(&old.url()).await;
+    pay(&locks, "before", 1).await;
+    enqueue(&old, &locks, 1).await;
+
+    new.sql(&format!("SET ROLE shop; {SCHEMA}"));
+    let steps = GUIDE.lines().filter_map(|line| line.split_once(" -- on the "));
+    for (statement, server) in steps {
+        (if server.starts_with("old") { &old } else { &new }).sql(statement);
+    }
+
+    pay(&locks, "during", 2).await;
+    enqueue(&old, &locks, 2).await;
+    let guard = hold(&locks, "held").await;
+    let progress = guide_line("SELECT bool_and");
+    let held = "SELECT count(*) FROM distributed_lock.holder WHERE name = 'lock:held'";
+    eventually("the copy is complete", 3 * TIMEOUT, async || {
+        new.sql(progress) == "t" && new.sql(held) == "1"
+    })
+    .await;
+    new.sql("DROP SUBSCRIPTION upgrade");
+
+    let (locks, sent) = (connect(&new.url()).await, Sent::default());
+    assert_eq!([pay(&locks, "before", 0).await, pay(&locks, "during", 0).await], [1, 2]);
+    assert!(is_taken(&locks, "held").await);
+    assert!(hold(&locks, "other").await.fence() > guard.fence());
+    enqueue(&new, &locks, 3).await;
+    let done = eventually("the jobs have run", TIMEOUT, async || sent.lock().unwrap().len() == 3);
+    locks
+        .worker()
+        .state(locks.clone())
+        .state(sent.clone())
+        .run_until(done)
+        .await
+        .unwrap();
+    assert_eq!(*sent.lock().unwrap(), [1, 2, 3]);
+}
+
+#[tokio::test]
+async fn staging_copy_has_no_jobs_results_or_locks() {
+    let (production, staging) = (PostgresServer::start(), PostgresServer::start());
+    let locks = connect(&production.url()).await;
+    pay(&locks, "payment", 1).await;
+    enqueue(&production, &locks, 1).await;
+    let _guard = hold(&locks, "held").await;
+
+    let programs = PostgresServer::psql().get_program().to_owned();
+    let programs = std::path::Path::new(&programs).parent().unwrap();
+    let mut shell = std::process::Command::new("/bin/sh");
+    shell
+        .env_clear()
+        .env("PATH", programs)
+        .args(["-c", guide_line("pg_dump ")]);
+    let copied = shell
+        .env("PRODUCTION", production.url())
+        .env("STAGING", staging.url())
+        .output()
+        .unwrap();
+    assert!(copied.status.success() && copied.stderr.is_empty(), "{copied:?}");
+
+    assert_eq!(staging.sql("SELECT count(*) FROM distributed_lock.job"), "0");
+    let locks = connect(&staging.url()).await;
+    assert_eq!(pay(&locks, "payment", 2).await, 2);
+    assert!(!is_taken(&locks, "held").await);
+}
