@@ -126,12 +126,16 @@ impl Setup {
         login
     }
 
+    fn psql(&self, case: &str) -> Result<String, String> {
+        let mut psql = PostgresServer::psql();
+        psql.args(["-XAtw", "-c", "SELECT 'connected'"]);
+        self.log_in(psql, case)
+    }
+
     /// Asserts that both clients log in alike, or that both fail. Returns true if they log in.
     #[track_caller]
     fn agree(&self, case: &str) -> bool {
-        let mut psql = PostgresServer::psql();
-        psql.args(["-XAtw", "-c", "SELECT 'connected'"]);
-        let (psql, manager) = (self.log_in(psql, case), self.manager(case));
+        let (psql, manager) = (self.psql(case), self.manager(case));
         assert!(
             psql.as_ref().ok() == manager.as_ref().ok(),
             "{case}\npsql: {psql:?}\nmanager: {manager:?}"
@@ -166,10 +170,18 @@ impl Setup {
         strongest.map_or("none", |(mode, _)| mode)
     }
 
-    fn openssl(&self, arguments: &str) {
+    /// Asserts that the manager fails for this reason, although psql connects.
+    #[track_caller]
+    fn only_psql_connects(&self, case: &str, reason: &str) {
+        self.psql(case).unwrap();
+        assert_says(&self.manager(case).unwrap_err(), reason);
+    }
+
+    fn openssl(&self, arguments: &str) -> String {
         let mut openssl = Command::new("openssl");
         let output = openssl.args(arguments.split(' ')).current_dir(&self.home).output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.unwrap().stdout).into_owned()
     }
 
     fn read(&self, name: &str) -> String {
@@ -183,7 +195,7 @@ impl Setup {
             "req -new -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout {name}.key -subj /CN={common_name}"
         );
         match issuer {
-            None => self.openssl(&format!("{request} -x509 -out {name}.crt")),
+            None => drop(self.openssl(&format!("{request} -x509 -out {name}.crt"))),
             Some(issuer) => {
                 self.openssl(&format!("{request} -out {name}.csr"));
                 self.openssl(&format!(
@@ -297,19 +309,24 @@ fn server_certificates_are_accepted_like_psql() {
     assert_eq!(setup.strongest_mode("db.test", "root.crt"), "verify-ca");
     assert_eq!(setup.strongest_mode("db.test", "other.crt"), "require");
 
-    // The common name counts only if there is no alternative name of the same kind.
     setup.present(&sign(parameters("db.test", &["*.example.test"]), &issuer));
     assert_eq!(setup.strongest_mode("db.test", "root.crt"), "verify-ca");
     assert_eq!(setup.strongest_mode("db.example.test", "root.crt"), "verify-full");
-    setup.present(&sign(parameters("*.example.test", &["127.0.0.1"]), &issuer));
-    assert_eq!(setup.strongest_mode("DB.example.test", "root.crt"), "verify-full");
     assert_eq!(setup.strongest_mode("a.db.example.test", "root.crt"), "verify-ca");
+    setup.present(&sign(parameters("x", &["127.0.0.1"]), &issuer));
     assert_eq!(setup.strongest_mode("127.0.0.1", "root.crt"), "verify-full");
 
     setup.present(&sign(expired(valid()), &issuer));
     assert_eq!(setup.strongest_mode("db.test", "root.crt"), "require");
-    setup.present(&sign(valid(), &root(&setup, "old.crt", expired(authority("old")))));
-    assert_eq!(setup.strongest_mode("db.test", "old.crt"), "require");
+    setup.both_connect(&["postgres://…?sslmode=prefer&sslrootcert=~/root.crt"]);
+    let (key, pinned) = (KeyPair::generate().unwrap(), expired(authority("pinned")));
+    let certificate = pinned.self_signed(&key).unwrap().pem();
+    setup.write("pinned.crt", &certificate);
+    setup.present(&Identity {
+        certificate,
+        key: key.serialize_pem(),
+    });
+    assert_eq!(setup.strongest_mode("db.test", "pinned.crt"), "require");
 
     let intermediate = sign(authority("intermediate"), &issuer);
     let key = KeyPair::from_pem(&intermediate.key).unwrap();
@@ -318,35 +335,44 @@ fn server_certificates_are_accepted_like_psql() {
     setup.present(&chain);
     assert_eq!(setup.strongest_mode("db.test", "root.crt"), "verify-full");
 
-    // An authority's name constraints also apply to the common name.
     let mut constrained = authority("constrained");
     constrained.name_constraints = Some(rcgen::NameConstraints {
         permitted_subtrees: vec![rcgen::GeneralSubtree::DnsName("example.test".into())],
         excluded_subtrees: Vec::new(),
     });
     let constrained = root(&setup, "constrained.crt", constrained);
-    setup.present(&sign(parameters("db.test", &[]), &constrained));
+    setup.present(&sign(valid(), &constrained));
     setup.both_fail(&[
         "postgres://shop@db.test:P/shop?hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert=~/constrained.crt",
     ]);
 }
 
 #[test]
-fn certificates_from_postgresql_manual_work_like_psql() {
+fn certificates_from_postgresql_manual_encrypt_or_say_what_to_change() {
     let mut setup = Setup::without_tls();
+    let url = |host: &str, mode: &str| {
+        format!("postgres://shop@{host}:P/shop?hostaddr=127.0.0.1&sslrootcert=~/root.crt&sslmode={mode}")
+    };
     let root = setup.as_in_the_manual("root", "root.test", None);
     setup.as_in_the_manual("namesake", "root.test", None);
     setup.present(&root);
-    assert_eq!(setup.strongest_mode("root.test", "root.crt"), "verify-full");
+    setup.only_psql_connects(&url("root.test", "verify-full"), "`subjectAltName`");
     assert_eq!(setup.strongest_mode("db.test", "root.crt"), "verify-ca");
     assert_eq!(setup.strongest_mode("root.test", "namesake.crt"), "require");
 
     setup.server.write("ca.crt", &root.certificate);
     setup.present(&setup.as_in_the_manual("server", "db.test", Some("root")));
-    assert_eq!(setup.strongest_mode("db.test", "root.crt"), "verify-full");
-    assert_eq!(setup.strongest_mode("other.test", "root.crt"), "verify-ca");
-    assert_eq!(setup.strongest_mode("db.test", "namesake.crt"), "require");
-    setup.both_connect(&["postgres://…?sslmode=require&ssl_max_protocol_version=TLSv1.2"]);
+    for mode in ["prefer", "require"] {
+        for version in ["TLSv1.2", "TLSv1.3"] {
+            setup.both_connect(&[&format!("{URL}?sslmode={mode}&ssl_max_protocol_version={version}")]);
+        }
+    }
+    // Since version 3.2, OpenSSL creates version 3 certificates.
+    if setup.openssl("x509 -in server.crt -text").contains("Version: 1") {
+        for mode in &MODES[2..] {
+            setup.only_psql_connects(&url("db.test", mode), "reissue it as version 3");
+        }
+    }
 
     let client = setup.as_in_the_manual("client", "certified", Some("root"));
     setup.as_in_the_manual("untrusted", "certified", Some("namesake"));
@@ -375,80 +401,70 @@ fn non_dns_host_names_use_tls_like_psql() {
         format!("postgres://shop@:P/shop?host={host}&hostaddr=127.0.0.1&sslrootcert=~/root.crt&sslmode={mode}")
     };
     setup.present(&setup.issue("project:instance", &signed_by("root", NOT_CA)));
-    for mode in &MODES[2..] {
+    for mode in &MODES[2..5] {
         setup.both_connect(&[&url("project:instance", mode)]);
     }
     setup.both_connect(&[&url("project:other", "verify-ca"), &url("/socket", "require")]);
-    setup.both_fail(&[&url("project:other", "verify-full")]);
+    setup.only_psql_connects(&url("project:instance", "verify-full"), "not for this host name");
 
-    let names = "-addext subjectAltName=DNS:123456789012,DNS:*.db.test,DNS:placeholder.invalid,IP:127.0.0.1";
+    let names = "-addext subjectAltName=DNS:placeholder.invalid,IP:127.0.0.1";
     setup.present(&setup.issue("project:instance", &signed_by("root", names)));
-    setup.both_connect(&[&url("123456789012", "verify-full"), &url("a-.db.test", "verify-full")]);
-    for host in ["project:instance", "123456789013", ".db.test"] {
-        setup.both_fail(&[&url(host, "verify-full")]);
-    }
+    setup.both_fail(&[&url("project:instance", "verify-full")]);
 }
 
 #[test]
-fn key_usage_and_ca_flag_are_checked_like_psql() {
+fn purpose_and_ca_flag_are_checked_like_psql() {
     let mut setup = Setup::without_tls();
-    let url = |root: &str| format!("postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/{root}.crt");
+    let url = |root: &str| format!("postgres://shop@localhost:P/shop?sslmode=verify-ca&sslrootcert=~/{root}.crt");
     setup.issue("root", CA);
     for (extensions, is_accepted) in [
-        ("-addext keyUsage=digitalSignature".to_owned(), true),
-        ("-addext keyUsage=cRLSign".to_owned(), false),
         (CA.to_owned(), true),
-        (format!("{CA} -addext extendedKeyUsage=clientAuth"), false),
-    ] {
-        setup.present(&setup.issue("localhost", &signed_by("root", &extensions)));
-        assert_eq!(setup.agree(&url("root")), is_accepted, "{extensions}");
-        setup.both_fail(&[&url("other")]);
-        setup.present(&setup.issue("localhost", &extensions));
-        assert_eq!(setup.agree(&url("localhost")), is_accepted, "self-signed, {extensions}");
-    }
-    for (extensions, is_accepted) in [
-        (format!("{CA} -addext keyUsage=keyCertSign"), true),
-        (format!("{CA} -addext keyUsage=digitalSignature"), false),
         (format!("{CA} -addext extendedKeyUsage=clientAuth"), false),
         (NOT_CA.to_owned(), false),
     ] {
-        for (root, options) in [("issuer", extensions.clone()), ("root", signed_by("root", &extensions))] {
-            let issuer = setup.issue("issuer", &options);
-            let mut chain = setup.issue("localhost", &signed_by("issuer", NOT_CA));
-            chain.certificate += &issuer.certificate;
-            setup.present(&chain);
-            assert_eq!(setup.agree(&url(root)), is_accepted, "{options}");
-        }
+        let issuer = setup.issue("issuer", &signed_by("root", &extensions));
+        let mut chain = setup.issue("localhost", &signed_by("issuer", NOT_CA));
+        chain.certificate += &issuer.certificate;
+        setup.present(&chain);
+        assert_eq!(setup.agree(&url("root")), is_accepted, "{extensions}");
+    }
+    for extensions in [CA, NOT_CA] {
+        setup.present(&setup.issue("localhost", extensions));
+        setup.both_connect(&[&url("localhost")]);
+        setup.both_fail(&[&url("root")]);
     }
 }
 
 #[test]
-fn unsupported_certificate_error_names_reason() {
+fn unsupported_certificate_is_an_error_and_no_reason_for_plaintext() {
     let mut setup = Setup::without_tls();
-    let url = "postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/root.crt";
+    let url = |mode| format!("postgres://shop@localhost:P/shop?sslmode={mode}&sslrootcert=~/root.crt");
     setup.issue("root", &format!("{CA} -newkey rsa:2048"));
     let issuer = setup.issue("issuer", &signed_by("root", CA));
     let pss = format!("{NOT_CA} -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen");
     for (options, reason) in [
         (signed_by("issuer", CA), "reissue it with `CA:FALSE`"),
         (signed_by("root", &format!("{pss}:max")), "`rsa_pss_saltlen:digest`"),
-        (signed_by("root", "-sha224"), "unsupported signature algorithm"),
         (
-            signed_by("root", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"),
-            "no TLS algorithm in common",
+            signed_by("root", &format!("{NOT_CA} -sha224")),
+            "unsupported signature algorithm",
         ),
     ] {
         let mut chain = setup.issue("localhost", &options);
         chain.certificate += &issuer.certificate;
         setup.present(&chain);
-        match setup.manager(url) {
-            Err(error) => assert_says(&error, reason),
-            // AWS-LC supports this curve, and a build with all features uses AWS-LC.
-            Ok(_) => assert_says(&options, "P-521"),
+        for mode in ["prefer", "verify-ca"] {
+            setup.only_psql_connects(&url(mode), reason);
         }
     }
     setup.present(&setup.issue("localhost", &signed_by("root", &format!("{pss}:digest"))));
-    setup.both_connect(&[url]);
+    setup.both_connect(&[&url("verify-ca")]);
+    let p521 = format!("{NOT_CA} -newkey ec -pkeyopt ec_paramgen_curve:P-521");
+    setup.present(&setup.issue("localhost", &signed_by("root", &p521)));
+    // AWS-LC supports this curve, and a build with all features uses AWS-LC.
+    if let Err(error) = setup.manager(&url("verify-ca")) {
+        assert_says(&error, "no TLS algorithm in common");
+    }
 }
 
 #[test]

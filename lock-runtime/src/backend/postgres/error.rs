@@ -6,7 +6,7 @@ use std::io;
 
 use tokio_postgres::Error;
 use tokio_postgres::error::Severity;
-use tokio_rustls::rustls;
+use tokio_rustls::rustls::{self, CertificateError};
 
 use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
@@ -61,10 +61,7 @@ pub(super) fn classify(error: Error) -> BackendError {
 
 /// Returns the message for a connection or TLS error, with advice if the cause is known.
 fn describe(error: &Error, cause: &str) -> String {
-    let rustls = error
-        .source()
-        .and_then(|source| source.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
-    let advice = match rustls {
+    let advice = match rustls_error(error) {
         // Skip `tls::advice`, because its text for this error is about Redis URLs.
         Some(rustls::Error::InvalidMessage(_)) => None,
         // Skip `tls::advice`, because its hint about client certificates applies only to Redis.
@@ -105,6 +102,23 @@ fn is_tls_error(error: &Error) -> bool {
     error.to_string().contains("TLS handshake")
 }
 
+fn rustls_error(error: &Error) -> Option<&rustls::Error> {
+    error.source()?.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()
+}
+
+/// Returns true if the server's certificate was rejected for a reason that libpq may not share,
+/// such as its version or its algorithms. libpq would encrypt, so this client must not do less.
+fn is_unsupported_certificate(error: &Error) -> bool {
+    use CertificateError::{BadSignature, ExpiredContext, InvalidPurposeContext, NotValidYetContext, UnknownIssuer};
+    let Some(rustls::Error::InvalidCertificate(error)) = rustls_error(error) else {
+        return false;
+    };
+    !matches!(
+        error,
+        UnknownIssuer | BadSignature | ExpiredContext { .. } | NotValidYetContext { .. } | InvalidPurposeContext { .. }
+    )
+}
+
 fn client_error(failure: &BackendError) -> Option<&Error> {
     failure.source.as_ref()?.downcast_ref()
 }
@@ -116,7 +130,7 @@ pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
         // Class 28 is "invalid authorization". PgBouncer reports all its errors, including a
         // rejected login, as 08P01.
         Some(code) => code.code().starts_with("28") || code.code() == "08P01",
-        None => is_tls_error(error),
+        None => is_tls_error(error) && !is_unsupported_certificate(error),
     })
 }
 

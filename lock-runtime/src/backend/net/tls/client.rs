@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
-use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
@@ -43,7 +45,7 @@ impl TlsClient {
             warn_of_any_certificate();
             None
         } else {
-            Some(TrustedAuthorities::new(tls.ca.as_deref(), &provider)?)
+            Some(TrustedRoots::load(tls.ca.as_deref())?)
         };
         let verifier = Arc::new(Verifier {
             trusted,
@@ -107,8 +109,8 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
 fn certificate_advice(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "the server's TLS certificate is not for this host name; change the URL to a host name listed in the \
-             certificate, or reissue the certificate"
+            "the server's TLS certificate is not for this host name; change the URL to a name in its \
+             `subjectAltName`, or reissue it with this name there (the common name does not count)"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the server's TLS certificate has expired; renew it, or check this machine's clock"
@@ -121,15 +123,17 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "the server's TLS certificate is not trusted; pass the certificate of its issuer to `Tls::ca`"
         }
-        // Matched by its text, because the error type belongs to webpki, which is not a direct
-        // dependency.
-        CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
+        _ if is_webpki(error, "UnsupportedCertVersion") => {
+            "the server's TLS certificate has X.509 version 1, which cannot be verified; reissue it as version 3, with \
+             the host name in the extension `subjectAltName`"
+        }
+        _ if is_webpki(error, IS_CA) => {
             "the server's TLS certificate is marked as a CA certificate; reissue it with `CA:FALSE`, or pass it to \
              `Tls::ca` if it is self-signed"
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "the server's TLS certificate does not allow server authentication; reissue it with the key usage \
-             `digitalSignature` and the extended key usage `serverAuth`"
+            "the server's TLS certificate does not allow server authentication; reissue it with the extended key \
+             usage `serverAuth`"
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
@@ -218,63 +222,74 @@ mod linked {
     }
 }
 
-/// What a server certificate is checked against. It must be signed by one of `authorities`, or be
-/// one of the `named` certificates itself.
+/// What a server certificate is checked against. It must be signed by one of `roots`, or be one of
+/// the `named` certificates itself.
 #[derive(Debug)]
-struct TrustedAuthorities {
-    authorities: Arc<WebPkiServerVerifier>,
+pub(super) struct TrustedRoots {
+    roots: RootCertStore,
     /// The certificates passed to `Tls::ca`. Empty if the system's authorities are used.
     named: Vec<CertificateDer<'static>>,
 }
 
-impl TrustedAuthorities {
-    fn new(ca: Option<&[u8]>, provider: &Arc<CryptoProvider>) -> Result<Self, LockError> {
-        let (roots, named) = load_roots(ca)?;
-        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-            .build()
-            .map_err(|error| {
-                invalid(format!(
-                    "the trusted CA certificates cannot be used ({error}); check the certificates passed to `Tls::ca`"
-                ))
-            })?;
-        Ok(Self { authorities, named })
+impl TrustedRoots {
+    /// Loads the PEM text `ca`, or the authorities of the operating system if `ca` is `None`.
+    pub(super) fn load(ca: Option<&[u8]>) -> Result<Self, LockError> {
+        let mut roots = RootCertStore::empty();
+        let named = match ca {
+            Some(pem) => parse_certificates(pem, "CA certificate")?,
+            None => Vec::new(),
+        };
+        for certificate in &named {
+            let problem = "the CA certificate is not a valid X.509 certificate; inspect it with `openssl x509 -text`";
+            let added = roots.add(certificate.clone());
+            added.map_err(|error| invalid(crate::backend::with_cause(problem, &error)))?;
+        }
+        if ca.is_none() {
+            let system = rustls_native_certs::load_native_certs();
+            // Skip certificates that rustls cannot parse; every system has some.
+            let (added, _) = roots.add_parsable_certificates(system.certs);
+            if added == 0 {
+                let causes: Vec<String> = system.errors.iter().map(|error| format!(" ({error})")).collect();
+                return Err(invalid(format!(
+                    "verifying the server's TLS certificate needs CA certificates, but none were found on this \
+                     system{}; install the package `ca-certificates`, or pass the server's CA certificate to `Tls::ca`",
+                    causes.concat()
+                )));
+            }
+        }
+        Ok(Self { roots, named })
+    }
+
+    /// Lets rustls verify the server's chain. Returns its certificate, whose name is not checked yet.
+    pub(super) fn verify_chain<'a>(
+        &self,
+        server: &'a CertificateDer<'a>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<ParsedCertificate<'a>, Error> {
+        let parsed = ParsedCertificate::try_from(server)?;
+        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms.all) {
+            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
+            // a CA certificate, but only after checking its validity period.
+            Err(Error::InvalidCertificate(error)) if is_webpki(&error, IS_CA) && self.named.contains(server) => {}
+            verified => verified?,
+        }
+        Ok(parsed)
     }
 }
 
-/// Builds the store of trusted authorities from the PEM text `ca`, or from the operating system if
-/// `ca` is `None`. Also returns the certificates parsed from `ca`, in the same order as in the
-/// store.
-pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), LockError> {
-    let mut roots = RootCertStore::empty();
-    let named = match ca {
-        Some(pem) => parse_certificates(pem, "CA certificate")?,
-        None => Vec::new(),
-    };
-    for certificate in &named {
-        let problem = "the CA certificate is not a valid X.509 certificate; inspect it with `openssl x509 -text`";
-        let added = roots.add(certificate.clone());
-        added.map_err(|error| invalid(crate::backend::with_cause(problem, &error)))?;
-    }
-    if ca.is_none() {
-        let system = rustls_native_certs::load_native_certs();
-        // Skip certificates that rustls cannot parse; every system has some.
-        let (added, _) = roots.add_parsable_certificates(system.certs);
-        if added == 0 {
-            let causes: Vec<String> = system.errors.iter().map(|error| format!(" ({error})")).collect();
-            return Err(invalid(format!(
-                "verifying the server's TLS certificate needs CA certificates, but none were found on this system{}; \
-                 install the package `ca-certificates`, or pass the server's CA certificate to `Tls::ca`",
-                causes.concat()
-            )));
-        }
-    }
-    Ok((roots, named))
+const IS_CA: &str = "CaUsedAsEndEntity";
+
+/// Matches an error of webpki by its name, because webpki is not a direct dependency.
+fn is_webpki(error: &CertificateError, name: &str) -> bool {
+    matches!(error, CertificateError::Other(other) if other.to_string().contains(name))
 }
 
 #[derive(Debug)]
 struct Verifier {
     /// If this is `None`, every certificate is accepted.
-    trusted: Option<TrustedAuthorities>,
+    trusted: Option<TrustedRoots>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -284,22 +299,17 @@ impl ServerCertVerifier for Verifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(TrustedAuthorities { authorities, named }) = &self.trusted else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
-            // a CA certificate, but only after checking its validity period. So only the host name
-            // is left to check.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-                Ok(ServerCertVerified::assertion())
-            }
-            verified => verified,
+        if let Some(roots) = &self.trusted {
+            let algorithms = &self.provider.signature_verification_algorithms;
+            verify_server_name(
+                &roots.verify_chain(end_entity, intermediates, now, algorithms)?,
+                server_name,
+            )?;
         }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
