@@ -52,7 +52,7 @@ pub(crate) enum Task {
     /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its
     /// replicas; each must be booked once
     Payments {
-        /// How many, with locks in PostgreSQL and again with locks on Redis
+        /// How many in each setup: tied, tied with retries and outages, and shielded on Redis
         #[arg(long, default_value_t = 10_000)]
         count: u32,
     },

@@ -28,8 +28,10 @@ const REQUEST_TIME_MS: u64 = 300;
 /// A payment without two receipts after this time is a failure.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(120);
 const FAULT_INTERVAL: Duration = Duration::from_secs(1);
-/// Longer than the service's ttl.
+/// Longer than the ttl of [`Setup::Postgres`].
 const PAUSE: Duration = Duration::from_millis(1_200);
+/// An outage takes up to this long, so that some leases of [`Setup::Retries`] survive it.
+const MAX_OUTAGE_MS: u64 = 4_000;
 const BOOKINGS: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial, customer bigint, cents bigint,
     replica text DEFAULT current_setting('application_name'), at timestamptz DEFAULT clock_timestamp())";
 /// The number of payments in the unprotected run. It is enough to book some of them twice.
@@ -47,10 +49,41 @@ pub(crate) struct Plan {
 enum Setup {
     /// Only a tied transaction protects a payment. Replicas are killed, and paused past their ttl.
     Postgres,
-    /// The locks are on Redis, and `ShieldLayer` protects a payment.
+    /// The same, with bodies that retry their transaction. The database also has outages.
+    Retries,
+    /// The locks are on Redis, which has outages, and `ShieldLayer` protects a payment.
     Redis,
     /// The service uses `once` on PostgreSQL, without a tie or a shield.
     Unprotected,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Pause,
+    Kill,
+    /// All connections to the server of the locks are closed, so that some replies are lost.
+    Cut,
+    /// The same, and the server stays away for a while.
+    Outage,
+}
+
+impl Setup {
+    /// The faults, which take turns.
+    fn faults(self) -> &'static [Fault] {
+        match self {
+            Self::Postgres => &[Fault::Pause, Fault::Kill],
+            Self::Retries => &[
+                Fault::Cut,
+                Fault::Outage,
+                Fault::Cut,
+                Fault::Pause,
+                Fault::Cut,
+                Fault::Kill,
+            ],
+            Self::Redis => &[Fault::Outage, Fault::Cut],
+            Self::Unprotected => &[],
+        }
+    }
 }
 
 /// Runs each setup, and prints a table.
@@ -60,9 +93,9 @@ enum Setup {
 /// unprotected run does neither.
 pub(crate) fn run(plan: &Plan) -> Result<()> {
     println!(
-        "setup        payments  hang-ups  kills  pauses  lost  booked twice  wrong receipts  booked but lost  seconds"
+        "setup        payments  hang-ups  kills  pauses  cuts  outages  lost  booked twice  wrong receipts  booked but lost  seconds"
     );
-    for setup in [Setup::Postgres, Setup::Redis] {
+    for setup in [Setup::Postgres, Setup::Retries, Setup::Redis] {
         ensure!(
             run_one(plan, setup, plan.count)? == 0,
             "{setup:?}: not every payment was booked exactly once"
@@ -87,6 +120,7 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
         service.env("DATABASE_URL", url).env("LOCK_URL", links[1].url());
         service.arg(match setup {
             Setup::Postgres => "tie",
+            Setup::Retries => "retry",
             Setup::Redis => "shield",
             Setup::Unprotected => "nothing",
         });
@@ -100,22 +134,33 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
     let mut replicas = (0..REPLICAS)
         .map(|number| start(&clients, number))
         .collect::<Result<Vec<_>>>()?;
-    let (started, mut kills, mut pauses) = (Instant::now(), 0, 0);
+    let (started, mut faults) = (Instant::now(), Vec::new());
+    let link = &links[usize::from(setup == Setup::Redis)];
     let receipts = thread::scope(|scope| {
         let running: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| clients.pay_all(count))).collect();
-        while setup == Setup::Postgres && clients.next.load(Ordering::Relaxed) < count {
+        let has_payments = |_: &_| clients.next.load(Ordering::Relaxed) < count;
+        for &fault in setup.faults().iter().cycle().take_while(has_payments) {
             sleep(FAULT_INTERVAL);
             let number = fastrand::usize(..REPLICAS);
-            if pauses == kills {
-                replicas[number].pause();
-                sleep(PAUSE);
-                replicas[number].resume();
-                pauses += 1;
-                continue;
+            match fault {
+                Fault::Pause => {
+                    replicas[number].pause();
+                    sleep(PAUSE);
+                    replicas[number].resume();
+                }
+                Fault::Kill => {
+                    replicas[number].kill();
+                    replicas[number] = start(&clients, number)?;
+                }
+                Fault::Cut => link.cut(),
+                Fault::Outage => {
+                    link.refuse(true);
+                    link.cut();
+                    sleep(Duration::from_millis(fastrand::u64(..MAX_OUTAGE_MS)));
+                    link.refuse(false);
+                }
             }
-            replicas[number].kill();
-            replicas[number] = start(&clients, number)?;
-            kills += 1;
+            faults.push(fault);
         }
         let ended = running
             .into_iter()
@@ -145,14 +190,17 @@ fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
                 .collect::<String>()
         ))
         .parse()?;
+    let [kills, pauses, cuts, outages] = [Fault::Kill, Fault::Pause, Fault::Cut, Fault::Outage]
+        .map(|kind| faults.iter().filter(|fault| **fault == kind).count());
     println!(
-        "{:<12} {count:>8}  {:>8}  {kills:>5}  {pauses:>6}  {:>4}  {twice:>12}  {wrong:>14}  {denied:>15}  {:>7}",
+        "{:<12} {count:>8}  {:>8}  {kills:>5}  {pauses:>6}  {cuts:>4}  {outages:>7}  {:>4}  {twice:>12}  {wrong:>14}  {denied:>15}  {:>7}",
         format!("{setup:?}"),
         clients.hang_ups.load(Ordering::Relaxed),
         lost.len(),
         started.elapsed().as_secs()
     );
-    Ok(twice + wrong + denied)
+    // If the reply to a commit is lost, a request cannot know that it has booked its payment.
+    Ok(twice + wrong + if setup == Setup::Retries { 0 } else { denied })
 }
 
 #[derive(Default)]
