@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::packages;
 use crate::shell::Shell;
 
-const FOLDER: &str = "examples/accounts";
+pub(crate) const FOLDER: &str = "examples/accounts";
 
 /// Runs the example's tests.
 ///

@@ -6,17 +6,17 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::packages::{self, PGBOUNCER, POSTGRES, REDIS};
+use crate::packages::{self, OPENSSL, PGBOUNCER, PGPOOL, POSTGRES, REDIS};
 use crate::readme::copy_repository;
 use crate::shell::Shell;
-use crate::test;
+use crate::{accounts, test};
 
 /// Its head describes its format.
 const LIST: &str = include_str!("../../tests/safeguards.txt");
 
 struct Safeguard {
     name: &'static str,
-    /// A suite in `tests/tests`, or `unit`.
+    /// A suite in `tests/tests`, `unit`, or `accounts/` and a suite of that example.
     suite: &'static str,
     test: &'static str,
     /// The file below `lock-runtime/src`, a text in it, and its replacement.
@@ -26,7 +26,7 @@ struct Safeguard {
 /// # Errors
 /// When a safeguard's text is not found, or its test does not depend on it.
 pub(crate) fn run(shell: &Shell, only: Option<&str>) -> Result<()> {
-    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER].concat()).provide(shell)?;
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, PGPOOL, OPENSSL].concat()).provide(shell)?;
     let mut safeguards = parse()?;
     safeguards.retain(|safeguard| safeguard.name.contains(only.unwrap_or_default()));
     ensure!(
@@ -67,12 +67,13 @@ impl Safeguard {
     fn test_passes(&self, shell: &Shell, copy: &Path) -> Result<bool> {
         let command = || {
             let mut command = shell.cargo(["test", "--quiet"]);
-            command.args(test::LIBRARY).current_dir(copy);
             command.env("CARGO_TARGET_DIR", shell.target().join("safeguards/target"));
             command.env("CARGO_INCREMENTAL", "1").env("RUST_BACKTRACE", "0");
-            match self.suite {
-                "unit" => command.arg("--lib"),
-                suite => command.args(["--test", suite]),
+            command.current_dir(copy);
+            match (self.suite, self.suite.strip_prefix("accounts/")) {
+                (_, Some(suite)) => command.args(["--test", suite]).current_dir(copy.join(accounts::FOLDER)),
+                ("unit", _) => command.args(test::LIBRARY).arg("--lib"),
+                (suite, _) => command.args(test::LIBRARY).args(["--test", suite]),
             };
             command
         };
