@@ -66,19 +66,18 @@ pub(crate) fn poll<T>(
 ) -> Poll<Option<LostReason>> {
     let aborts = on_lost == OnLost::Abort;
     loop {
-        let mut delivered = None;
+        let (mut delivered, mut lost) = (None, None);
         if let Some(handle) = handle {
-            delivered = handle.inner().commits().and_then(Commits::delivered);
             if let LossWatch::Checked = watch {
                 *watch = LossWatch::New;
             } else if aborts && let Some(reason) = handle.inner().loss() {
                 ready!(watch.poll_commits(handle, context));
+                lost = Some(reason);
                 if !handle.has_new_commit() {
-                    return Poll::Ready(Some(reason));
+                    return Poll::Ready(lost);
                 }
-                // These successes get no further poll, even if another commit hangs.
-                delivered = handle.inner().commits().map(Commits::successes);
             }
+            delivered = handle.inner().commits().and_then(Commits::delivered);
             handle.begin_body();
         }
         let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
@@ -108,13 +107,13 @@ pub(crate) fn poll<T>(
             }
             return Poll::Ready(lost);
         }
-        handle.mark_commits_seen(delivered);
-        if !aborts {
-            return Poll::Pending;
+        if lost.is_some() {
+            return Poll::Ready(lost);
         }
+        handle.mark_commits_seen(delivered);
         watch.register(handle, context);
         // Check again, because a loss that happened before `register` has not woken this task.
-        if handle.inner().recorded_loss().is_none() {
+        if !aborts || handle.inner().recorded_loss().is_none() {
             return Poll::Pending;
         }
     }
@@ -196,7 +195,7 @@ pub(crate) fn end_call(handle: &mut Option<LeaseHandle>, end: BodyEnd) -> Option
         (_, BodyEnd::Lost(LostReason::Expired) | BodyEnd::Refused) => None,
         (release, _) => release.filter(|release| !release.is_done()),
     };
-    // A body that has ended after the loss may have left a commit running.
+    // The body's last poll may have started a commit.
     let commits = matches!(end, BodyEnd::Lost(_))
         .then(|| handle.wait_for_commits())
         .flatten();

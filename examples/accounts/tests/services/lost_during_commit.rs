@@ -2,15 +2,15 @@
 
 use std::future::pending;
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use accounts::{Error, book, pay};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{Lease, current, distributed_lock};
 use lock_tests::{eventually, poll_until, within};
-use sqlx::{Executor, PgPool};
+use sqlx::PgPool;
 use tokio::time::{sleep, timeout};
 
 use crate::support::*;
@@ -201,30 +201,20 @@ async fn call_waits_five_seconds_for_hung_commit() {
 }
 
 #[tokio::test]
-async fn hung_commit_beside_successful_one_allows_one_poll() {
+async fn second_commit_after_loss_gets_no_further_poll() {
     let (bank, probe) = (Bank::open().await, Probe::default());
-    let (_blocker, other_pool) = (bank.block_commits().await, pool_for(&bank.server.url()).await);
-    let commit = Arc::new(tokio::sync::Notify::new());
+    let other_pool = pool_for(&bank.server.url()).await;
     let body = async {
-        let (hanging, mut quick) = (
-            probe.book(&bank.pool).await?,
-            TiedTransaction::begin(&other_pool).await?,
-        );
-        quick.execute("CREATE TABLE done ()").await?;
-        let signal = Arc::clone(&commit);
-        tokio::spawn(async move {
-            signal.notified().await;
-            quick.commit().await
-        });
-        tokio::join!(hanging.commit(), probe.keep_working::<()>()).0
+        let (first, second) = (probe.book(&bank.pool).await?, probe.book(&other_pool).await?);
+        first.commit().await?;
+        second.commit().await?;
+        probe.keep_working::<sqlx::Result<()>>().await
     };
-    let mut call = pin!(bank.locks.lock(KEY).run(body));
-    poll_until(&mut call, bank.until_blocked()).await;
-    probe.lose(&bank).await;
-    let steps = probe.steps();
-    commit.notify_one();
-    assert!(within(SOON, "the call", call).await.unwrap_err().is_lost());
-    assert_eq!(probe.steps(), steps + 1);
+    // The call still reports the loss only when the second commit has ended.
+    let call = async { (bank.locks.lock(KEY).run(body).await, bank.receipts()) };
+    let (ended, receipts) = probe.lose_during_commit(&bank, call).await;
+    assert!(ended.unwrap_err().is_lost());
+    assert_eq!((probe.steps(), &*receipts), (0, "1 2"));
 }
 
 #[tokio::test]

@@ -305,7 +305,7 @@ impl LeaseInner {
         &self.signals().commits
     }
 
-    /// Returns `None` if no commit was ever registered.
+    /// Allocates nothing, so it may return `None` if no commit was ever registered.
     pub(crate) fn commits(&self) -> Option<&Commits> {
         Some(&self.signals.get()?.commits)
     }
