@@ -462,8 +462,9 @@ fn unsupported_certificate_is_an_error_and_no_reason_for_plaintext() {
     let p521 = format!("{NOT_CA} -newkey ec -pkeyopt ec_paramgen_curve:P-521");
     setup.present(&setup.issue("localhost", &signed_by("root", &p521)));
     // AWS-LC supports this curve, and a build with all features uses AWS-LC.
-    if let Err(error) = setup.manager(&url("verify-ca")) {
-        assert_says(&error, "no TLS algorithm in common");
+    match setup.manager(&url("prefer")) {
+        Ok(login) => assert_says(&login, "SSL enabled"),
+        Err(error) => assert_says(&error, "no TLS algorithm in common"),
     }
 }
 

@@ -110,13 +110,19 @@ fn rustls_error(error: &Error) -> Option<&rustls::Error> {
 /// such as its version or its algorithms. libpq would encrypt, so this client must not do less.
 fn is_unsupported_certificate(error: &Error) -> bool {
     use CertificateError::{BadSignature, ExpiredContext, InvalidPurposeContext, NotValidYetContext, UnknownIssuer};
-    let Some(rustls::Error::InvalidCertificate(error)) = rustls_error(error) else {
-        return false;
-    };
-    !matches!(
-        error,
-        UnknownIssuer | BadSignature | ExpiredContext { .. } | NotValidYetContext { .. } | InvalidPurposeContext { .. }
-    )
+    match rustls_error(error) {
+        Some(rustls::Error::InvalidCertificate(error)) => !matches!(
+            error,
+            UnknownIssuer
+                | BadSignature
+                | ExpiredContext { .. }
+                | NotValidYetContext { .. }
+                | InvalidPurposeContext { .. }
+        ),
+        // The server sends no certificate if this client cannot use its type of key.
+        Some(rustls::Error::AlertReceived(alert)) => *alert == rustls::AlertDescription::HandshakeFailure,
+        _ => false,
+    }
 }
 
 fn client_error(failure: &BackendError) -> Option<&Error> {
