@@ -36,6 +36,10 @@ impl Tie {
     /// `SERIALIZABLE`, the statement can also fail with `40001` (serialization failure).
     pub const LOST: &str = "DL001";
 
+    /// The SQLSTATE with which storing a result fails if the key already has one, so that the work
+    /// is done. Here too, the stricter isolation levels can report `40001` first.
+    pub const ALREADY_DONE: &str = "DL002";
+
     /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`]
     /// followed by [`Lease::tie`].
     ///
@@ -82,8 +86,8 @@ impl Tie {
     ///
     /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
     /// later calls get `value`, whatever the body returns afterwards. If the key already has a
-    /// cached result, even an equal one, the work is done: the statement fails with the SQLSTATE
-    /// `23505`, and the transaction cannot commit.
+    /// cached result, even an equal one, the work is done: the statement fails with
+    /// [`Tie::ALREADY_DONE`], and the transaction cannot commit.
     ///
     /// ```
     /// use lock_runtime::postgres::Tie;

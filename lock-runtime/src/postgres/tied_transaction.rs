@@ -202,11 +202,11 @@ impl TiedTransaction {
     ///
     /// # Errors
     ///
-    /// As for [`commit`](Self::commit), or with [`LockError::InvalidOption`] as the source if the
-    /// function has no `once`, or if `value` cannot be read as its `T`. If the key already has a
-    /// cached result, even an equal one from this body, the work is done, and the error has the
-    /// SQLSTATE `23505`. In these cases the transaction is rolled back, so it is safe to retry a
-    /// transaction whose outcome is unknown.
+    /// - The errors of [`commit`](Self::commit).
+    /// - [`Tie::ALREADY_DONE`] if the key already has a cached result, even an equal one from this
+    ///   body. Nothing is committed, so a body may retry a transaction whose outcome is unknown.
+    /// - [`LockError::InvalidOption`] as the source if the function has no `once`, or if `value`
+    ///   cannot be read as its `T`. Nothing is committed.
     pub async fn commit_with<T: Serialize>(self, value: T) -> Result<T, Error> {
         let (tie, encoded) = self.tie.encode_result("commit_with", &value).map_err(ours)?;
         self.finish(bind(Tie::SQL, tie.value()), Some(encoded)).await?;

@@ -83,6 +83,7 @@ async fn second_result_fails_whatever_its_value() {
             };
             let error = locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap_err();
             assert_says(error.as_db_error().unwrap(), "already done");
+            assert_eq!(error.code().unwrap().code(), Tie::ALREADY_DONE);
             let repeat = locks.lock("payment").run_once(LONG, async { Err::<u32, _>(()) });
             assert_eq!(repeat.await.unwrap().ok(), is_cached.then_some(7));
             locks.forget("payment").await.unwrap();

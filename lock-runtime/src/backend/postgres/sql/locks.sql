@@ -91,7 +91,7 @@ BEGIN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF NOT distributed_lock.store_result(lock_name, request) THEN
       RAISE 'the work for this key is already done, so this transaction must not commit; do not retry it, but call the '
-        'locked function again to get the cached result' USING ERRCODE = 'unique_violation';
+        'locked function again to get the cached result' USING ERRCODE = 'DL002';
     END IF;
   END IF;
   -- Limit the transaction's idle time to the lease's ttl, unless it already has a lower limit ('0'
