@@ -72,7 +72,8 @@ pub enum LockError {
         source: Option<Box<dyn Error + Send + Sync>>,
     },
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
-    /// the loss, its result was discarded.
+    /// the loss, its result was discarded. The exception is a body that ends with a successful
+    /// commit of a `TiedTransaction`.
     ///
     /// Unless its transaction was tied to the lease, the body may have written data without holding
     /// the lock. Check its last writes, and use the [fencing token](crate::Fence) to reject late
@@ -220,7 +221,7 @@ pub enum LockError {
     ResultMismatch {
         /// The requested lock.
         key: Key,
-        /// What differs, and what to do.
+        /// What to do.
         reason: String,
     },
     /// An earlier call succeeded, but its cached result cannot be read: it belongs to another

@@ -102,7 +102,7 @@ impl LockManagerBuilder {
     ///
     /// The manager opens its own connections, so that a busy pool cannot delay a renewal. It picks
     /// up a new password from [`set_connect_options`](sqlx::Pool::set_connect_options), but not a
-    /// new address. Certificates are checked as in libpq: see [`postgres`](crate::guide::postgres).
+    /// new address. For the checks of certificates, see [`postgres`](crate::guide::postgres).
     ///
     /// ```no_run
     /// # async fn example(url: &str) -> Result<(), Box<dyn std::error::Error>> {

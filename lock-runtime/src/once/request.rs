@@ -51,7 +51,7 @@ impl LockRequest {
     /// panic, a lost lease or a crash, nothing is cached, so the next call runs its body. If a call
     /// is already waiting, it runs its body immediately.
     ///
-    /// The call returns when the result is stored. That is retried for the lock's ttl, even if the
+    /// The call waits until the result is stored. That is retried for the lock's ttl, even if the
     /// lease expires meanwhile, and never replaces another result. If it fails, a warning is
     /// logged, and the next call runs its body again.
     ///

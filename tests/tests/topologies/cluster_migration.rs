@@ -225,6 +225,23 @@ async fn cached_result_is_stored_read_and_forgotten_during_migration() {
 }
 
 #[tokio::test]
+async fn first_result_wins_during_migration() {
+    let cluster = ClusterGroup::start();
+    let [one, two] = two_managers(&cluster.url()).await;
+    let call = |value| two.lock("job").run_once(LONG, async move { Ok::<_, ()>(value) });
+    let mut migration = None;
+    let late = one.lock("job").ttl(LONG).run_once(LONG, async {
+        two.force_release("job").await.unwrap();
+        call(1).await.unwrap().unwrap();
+        migration = Some(start_migration(&cluster));
+        Ok::<_, ()>(2)
+    });
+    assert_eq!(within(CALL_LIMIT, "the late call", late).await.unwrap(), Ok(2));
+    migration.unwrap().finish();
+    assert_eq!(call(3).await.unwrap(), Ok(1));
+}
+
+#[tokio::test]
 async fn try_acquire_conflicts_when_held_key_migrates_mid_request() {
     let cluster = ClusterGroup::behind_proxies();
     let [one, two] = two_managers(&cluster.url()).await;
