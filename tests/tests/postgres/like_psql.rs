@@ -457,6 +457,16 @@ fn unsupported_certificate_is_an_error_and_no_reason_for_plaintext() {
             setup.only_psql_connects(&url(mode), reason);
         }
     }
+    // This certificate is in the root file, and has the name of its issuer.
+    setup.issue("localhost", CA);
+    setup.openssl("req -config /dev/null -x509 -key issuer.key -subj /CN=localhost -CA localhost.crt -CAkey localhost.key -addext basicConstraints=CA:FALSE -out pinned.crt");
+    setup.present(&Identity {
+        certificate: setup.read("pinned.crt"),
+        key: issuer.key,
+    });
+    let pinned = setup.manager(&url("prefer").replace("root.crt", "pinned.crt"));
+    assert_says(&pinned.unwrap(), "SSL enabled");
+
     setup.present(&setup.issue("localhost", &signed_by("root", &format!("{pss}:digest"))));
     setup.both_connect(&[&url("verify-ca")]);
     let p521 = format!("{NOT_CA} -newkey ec -pkeyopt ec_paramgen_curve:P-521");

@@ -270,9 +270,11 @@ impl TrustedRoots {
     ) -> Result<ParsedCertificate<'a>, Error> {
         let parsed = ParsedCertificate::try_from(server)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms.all) {
-            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
-            // a CA certificate, but only after checking its validity period.
-            Err(Error::InvalidCertificate(error)) if is_webpki(&error, IS_CA) && self.named.contains(server) => {}
+            // Accept a certificate that is itself listed in `ca`, although it is marked as a CA or
+            // has not signed itself. webpki reports both only after checking its validity period.
+            Err(Error::InvalidCertificate(error))
+                if self.named.contains(server)
+                    && (is_webpki(&error, IS_CA) || error == CertificateError::BadSignature) => {}
             verified => verified?,
         }
         Ok(parsed)
