@@ -9,23 +9,25 @@ use crate::support::*;
 const SERIALIZABLE: &str = "ALTER ROLE shop SET default_transaction_isolation = 'serializable'";
 
 #[tokio::test]
-async fn direct_sessions_begin_no_serializable_transactions() {
-    let server = PostgresServer::start();
-    server.sql(SERIALIZABLE);
-    let locks = connect(&server.url()).await;
-    server.sql(
-        "SET ROLE shop; CREATE TABLE levels (request text, level text);
-        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
-            INSERT INTO public.levels VALUES (TG_OP, current_setting('default_transaction_isolation')); RETURN NULL;
-        END$$;
-        CREATE TRIGGER note AFTER INSERT OR UPDATE ON distributed_lock.holder FOR EACH ROW EXECUTE FUNCTION note()",
-    );
-    // Acquires and renewals have different sessions, and one of them has installed the schema.
-    hold(&locks, "a").await.extend().await.unwrap();
-    assert_eq!(
-        server.sql("SELECT DISTINCT * FROM levels ORDER BY 1"),
-        "INSERT|read committed\nUPDATE|read committed"
-    );
+async fn lock_requests_fail_no_serializable_transaction() {
+    let mut server = PostgresServer::start();
+    server.sql(&format!(
+        "{SERIALIZABLE}; SET ROLE shop; CREATE TABLE x AS SELECT 0 n; CREATE TABLE y AS SELECT 0 n"
+    ));
+    // The server has room to track ten serializable transactions for each connection.
+    server.set("max_connections", "20");
+    let (url, locks) = (server.url(), connect(&server.url()).await);
+    let _report = session(&url, "BEGIN READ ONLY; TABLE y").await;
+    let application = session(&url, "BEGIN; SELECT 1").await;
+    session(&url, "UPDATE x SET n = 1").await;
+    for _ in 0..400 {
+        hold(&locks, "a").await.release().await.unwrap();
+    }
+    // These three transactions have a serial order, which the server sees while it tracks them.
+    application
+        .batch_execute("TABLE x; UPDATE y SET n = 1; COMMIT")
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
