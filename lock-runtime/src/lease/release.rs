@@ -195,6 +195,10 @@ fn start_with_result(
 #[cfg(feature = "once")]
 pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
+    if leases.background.is_stopped() {
+        lease.report_not_cached("the manager was shut down before the body returned");
+        return None;
+    }
     let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
     Some(PendingRelease::until_answered(start_for(leases, keys, async move {
         store_result(&lease, &result, false, &background).await;

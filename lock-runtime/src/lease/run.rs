@@ -1,10 +1,12 @@
 //! Polls a body while its lease is valid.
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+use tokio::task::unconstrained;
 
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
@@ -81,7 +83,13 @@ pub(crate) fn poll<T>(
             handle.begin_body();
         }
         let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
-        let mut poll = || reentrancy::enter(handle, || *output = body.as_mut().poll(context));
+        let mut poll_body = || match lost {
+            None => body.as_mut().poll(context),
+            // This is the body's last poll, so a sibling that has used up tokio's budget must not
+            // make it yield.
+            Some(_) => pin!(unconstrained(body.as_mut())).poll(context),
+        };
+        let mut poll = || reentrancy::enter(handle, || *output = poll_body());
         match span {
             None => poll(),
             Some(span) => span.in_scope(poll),
@@ -157,7 +165,7 @@ pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F
     // even if this future is cancelled.
     let mut handle = Some(handle);
     let outcome = {
-        let body = std::pin::pin!(body);
+        let body = pin!(body);
         run_while_held(&mut handle, on_lost, body).await
     };
     end(handle, outcome).await

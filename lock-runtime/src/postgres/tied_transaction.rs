@@ -11,7 +11,6 @@ use serde_json::value::RawValue;
 use sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::unconstrained;
 use tracing::Instrument;
 
 use super::Tie;
@@ -262,9 +261,8 @@ impl TiedTransaction {
             Ok(runtime) => drop(runtime.spawn(commit.in_current_span())),
             Err(_) => commit.await,
         }
-        // After a loss the body gets only one poll, so tokio's budget must not make this one yield.
-        let outcome = unconstrained(outcome).await;
-        outcome.map_err(|_| io::Error::other("the task that commits the transaction was cancelled"))?
+        let cancelled = |_| io::Error::other("the task that commits the transaction was cancelled");
+        outcome.await.map_err(cancelled)?
     }
 }
 

@@ -11,6 +11,7 @@ use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{Lease, current, distributed_lock};
 use lock_tests::{eventually, poll_until, within};
 use sqlx::PgPool;
+use tokio::task::coop::{consume_budget, has_budget_remaining};
 use tokio::time::{sleep, timeout};
 
 use crate::support::*;
@@ -110,6 +111,22 @@ async fn commit_in_reentrant_call_ends_both_bodies() {
     let inner = async { probe.book(&bank.pool).await?.commit().await };
     let outer = bank.locks.lock(KEY).run(bank.locks.lock(KEY).reentrant().run(inner));
     probe.lose_during_commit(&bank, outer).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn body_finishes_although_sibling_has_used_up_task_budget() {
+    let (bank, probe) = (Bank::open().await, Probe::default());
+    let blocker = bank.block_commits().await;
+    let body = async { probe.book(&bank.pool).await?.commit().await };
+    let mut call = pin!(bank.locks.lock(KEY).run(body));
+    poll_until(&mut call, bank.until_blocked()).await;
+    probe.lose(&bank).await;
+    drop(blocker);
+    eventually("the commit has ended", SOON, async || bank.pool.num_idle() == 1).await;
+    while has_budget_remaining() {
+        consume_budget().await;
+    }
+    call.await.unwrap().unwrap();
 }
 
 #[tokio::test]
