@@ -23,14 +23,14 @@ pub(crate) type Login = (String, String);
 type Callback = dyn Fn() -> BoxFuture<'static, Result<Login, Box<dyn Error + Send + Sync>>> + Send + Sync;
 
 /// A call of the callback, which may still be running.
-struct Call {
+struct Invocation {
     started: Instant,
     /// The callback's result, and when it arrived.
     answer: Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>,
     is_refused: bool,
 }
 
-impl Call {
+impl Invocation {
     fn has_expired(&self) -> bool {
         self.answer.peek().is_some_and(|(login, arrived)| {
             let took = (*arrived - self.started) * u32::from(login.is_ok() && !self.is_refused);
@@ -44,7 +44,7 @@ impl Call {
 #[derive(Clone)]
 pub(crate) struct Credentials {
     callback: Arc<Callback>,
-    last: Arc<Mutex<Option<Call>>>,
+    last: Arc<Mutex<Option<Invocation>>>,
 }
 
 /// Why the callback returned no credentials. The message contains no password, unless the callback
@@ -97,7 +97,7 @@ impl Credentials {
         }
     }
 
-    fn call(&self) -> Call {
+    fn call(&self) -> Invocation {
         let (callback, started) = (Arc::clone(&self.callback), Instant::now());
         let answer = async move {
             // Run the callback in its own task, so that a panic ends only that task.
@@ -111,7 +111,7 @@ impl Credentials {
         };
         let answer = answer.boxed().shared();
         tokio::spawn(answer.clone());
-        Call {
+        Invocation {
             started,
             answer,
             is_refused: false,

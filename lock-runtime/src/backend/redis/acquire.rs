@@ -8,7 +8,7 @@ use redis::Value;
 
 use super::client::batch::{Operation, command};
 use super::client::connection::Connection;
-use super::client::script::{AcquireCall, ScriptCall};
+use super::client::script::{AcquireScript, ScriptCall};
 use super::client::topology::unsplit;
 use super::scripts::{ACQUIRE, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE, TokenArg};
 use super::{RedisBackend, micros, millis, reply};
@@ -221,7 +221,7 @@ impl RedisBackend {
             return unsplit(connection.run_script(&script, deadline).await);
         }
         *in_flight = InFlight::Lost;
-        script.acquire = Some(AcquireCall {
+        script.acquire = Some(AcquireScript {
             min_replicas: self.0.min_replicas,
             is_granted: |reply| matches!(reply::acquired(reply, 1), Ok(None | Some(Acquired::Granted { .. }))),
         });

@@ -38,7 +38,7 @@ pub(crate) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
     /// Set if the call acquires a lock.
-    pub(crate) acquire: Option<AcquireCall>,
+    pub(crate) acquire: Option<AcquireScript>,
     /// Notified when the call has been written to the socket.
     pub(crate) written: Option<Arc<Notify>>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct ScriptCall {
 /// The settings of a script call that acquires a lock. Such a call counts towards the connection's
 /// limit on acquires, and may wait for replicas.
 #[derive(Clone, Copy)]
-pub(crate) struct AcquireCall {
+pub(crate) struct AcquireScript {
     pub(crate) min_replicas: usize,
     /// Returns true if the script's reply needs the replicas' confirmation.
     pub(crate) is_granted: fn(&Value) -> bool,
