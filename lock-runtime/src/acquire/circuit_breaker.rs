@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Acquirer;
-use super::request::Timing;
+use super::grant::Timing;
 use crate::backend::{AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
+use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release;
 use crate::options::Caller;
 use crate::sync::Mutex;
@@ -26,8 +26,11 @@ const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The breaker resets after this long without calls, because the outage may have ended.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-#[derive(Default)]
-pub(super) struct CircuitBreaker(Mutex<Option<Outage>>);
+pub(super) struct CircuitBreaker {
+    /// Sends the probes.
+    leases: Arc<ActiveLeases>,
+    outage: Mutex<Option<Outage>>,
+}
 
 /// A series of failed acquires without a reply in between.
 struct Outage {
@@ -50,10 +53,15 @@ impl Outage {
     }
 }
 
-impl Acquirer {
+impl CircuitBreaker {
+    pub(super) fn new(leases: Arc<ActiveLeases>) -> Arc<Self> {
+        let outage = Mutex::default();
+        Arc::new(Self { leases, outage })
+    }
+
     /// Returns an error if the breaker is open.
     pub(super) fn admit(self: &Arc<Self>, key: &Key) -> Result<(), LockError> {
-        let (mut state, now) = (self.breaker.0.lock(), self.clock().now());
+        let (mut state, now) = (self.outage.lock(), self.leases.background.clock.now());
         let Some(outage) = state
             .as_mut()
             .filter(|outage| now.since(outage.last_call) < IDLE_TIMEOUT)
@@ -77,7 +85,7 @@ impl Acquirer {
 
     /// Records how a call's request ended. Any reply closes the breaker.
     pub(super) fn record_reply(self: &Arc<Self>, reply: &BackendResult<Acquired>, timing: Timing) {
-        let mut state = self.breaker.0.lock();
+        let mut state = self.outage.lock();
         let failure = match reply {
             Ok(_) => return *state = None,
             Err(failure) if is_outage(failure) => failure,
@@ -103,10 +111,10 @@ impl Acquirer {
     /// Acquires and releases `count` locks. A read is not enough, because a server may serve reads
     /// but refuse writes.
     fn probe(self: &Arc<Self>, count: usize) {
-        for _ in (0..count).filter(|_| !self.context().is_closed_to(Caller::Outside)) {
-            let acquirer = Arc::clone(self);
-            drop(self.active_leases.start(async move {
-                let (context, request) = (acquirer.context(), AcquireRequest::new(PROBE_TTL));
+        for _ in (0..count).filter(|_| !self.leases.context.is_closed_to(Caller::Outside)) {
+            let breaker = Arc::clone(self);
+            drop(self.leases.start(async move {
+                let (context, request) = (&breaker.leases.context, AcquireRequest::new(PROBE_TTL));
                 let claim = context.probe_claim();
                 // If a shutdown drops the acquire, the backend releases whatever it locked.
                 let reply = tokio::select! {
@@ -115,9 +123,9 @@ impl Acquirer {
                     reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT) => reply,
                 };
                 if reply.is_ok() {
-                    release::give_up(&acquirer.active_leases, claim, PROBE_TTL);
+                    release::give_up(&breaker.leases, claim, PROBE_TTL);
                 }
-                let mut state = acquirer.breaker.0.lock();
+                let mut state = breaker.outage.lock();
                 match (reply, &mut *state) {
                     (Err(failure), Some(outage)) if is_outage(&failure) => outage.reason = failure.reason,
                     _ => *state = None,

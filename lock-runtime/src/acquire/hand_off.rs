@@ -3,11 +3,10 @@
 //! If possible, the lease is *handed off* without a request: the next waiter inherits the claim and
 //! the deadline, and gets the next fencing token. Otherwise the release wakes the waiters.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::request::Grant;
-use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, RequestState, WaitQueues, Waiter};
+use super::grant::Grant;
+use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter};
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::fence::Fence;
@@ -15,10 +14,6 @@ use crate::lease::active_leases::Waiters;
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::options::LockMode;
 
-/// The most fencing tokens that one grant reserves: one for its lease, and one for each hand-off.
-pub(super) const MAX_FENCES: u64 = 64;
-/// How long after its grant a lock may be handed off. The limit gives other processes their turn.
-pub(super) const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
 /// A hand-off needs this much time left on the lease, or a quarter of the ttl if that is less.
 const MIN_REMAINING: Duration = Duration::from_millis(500);
 
@@ -32,16 +27,16 @@ impl Waiters for WaitQueues {
         }
         self.with(|queues| {
             let first = queues.first(&QueueName::exclusive(lease.key().name().into()));
-            let Some((id, next)) = first.filter(|(_, next)| next.is_idle()) else {
+            let Some((id, next)) = first.filter(|(_, next)| next.claim.is_idle()) else {
                 return false;
             };
             let options = next.options.lease;
             // The ttl must match, because a renewal with a shorter ttl would end the lock before
             // the inherited deadline. `long_hold` must match, because a hand-off does not update
             // the stored value that operators see.
-            let suits = next.claim.is_plain()
+            let suits = next.claim.get().is_plain()
                 && next.arrived <= budget.requested_at
-                && (options.ttl, &next.claim.value.long_hold) == (ttl, &lease.claim.value.long_hold)
+                && (options.ttl, &next.claim.get().value.long_hold) == (ttl, &lease.claim.value.long_hold)
                 && options.renew_every.is_some();
             if !suits {
                 return false;
@@ -57,12 +52,11 @@ impl Waiters for WaitQueues {
                     ..*budget
                 })),
             };
-            (next.claim, next.is_stored) = (lease.claim.clone(), true);
-            next.handed_off = Some(Box::new(Grant {
+            next.claim.accept_hand_off(Grant {
                 lease,
                 room: 0,
                 sent: now,
-            }));
+            });
             queues.notify(id);
             true
         })
@@ -91,18 +85,12 @@ impl Waiters for WaitQueues {
             }
             queues.wake(woken);
             let calls = queues.by_name.get(&exclusive).filter(is_waiting)?.calls.len() as u64;
-            // Name the waiter even if it has spawned a request. That request follows this release,
-            // so a newer call could otherwise get in between.
-            let is_unknown_to_server = |next: &Waiter| !next.is_stored && next.request != RequestState::Sent;
-            let (_, next) = queues
-                .first(&exclusive)
-                .filter(|(_, next)| is_unknown_to_server(next))?;
-            next.is_stored = self.has_positions;
-            next.is_stored.then(|| Successor {
-                value: next.claim.value.clone(),
+            let (_, next) = queues.first(&exclusive).filter(|_| self.has_positions)?;
+            Some(Successor {
+                waiter: next.claim.become_successor()?,
+                value: next.claim.get().value.clone(),
                 waited: now.since(next.arrived),
                 calls,
-                waiter: Arc::downgrade(next.as_successor.insert(Arc::new(()))),
             })
         })
     }

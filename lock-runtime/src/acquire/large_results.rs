@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::Acquirer;
-use super::request::Request;
-use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult};
+use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
+use crate::lease::active_leases::ActiveLeases;
 use crate::sync::Mutex;
 
 /// The last large result of a key, and when its request was sent. A request locks this mutex while
@@ -46,17 +46,23 @@ impl Drop for Share<'_> {
     }
 }
 
-impl Acquirer {
+impl LargeResults {
     /// Sends the request of a call with `once`, and fetches the cached result whatever its size.
     /// Never returns `Cached(None)`.
-    pub(super) async fn acquire_or_share_result(&self, request: &Request) -> BackendResult<Acquired> {
-        let (backend, claim, clock) = (&self.context().backend, &request.claim, self.clock());
-        let Share { fetch, .. } = &self.large_results.share(claim.name());
-        let deadline = Deadline::after(self.background(), request.timeout);
-        let began = clock.now().minus(request.acquire.waited);
+    pub(super) async fn acquire(
+        &self,
+        leases: &ActiveLeases,
+        claim: &Claim,
+        request: &AcquireRequest,
+        timeout: Duration,
+    ) -> BackendResult<Acquired> {
+        let (backend, clock) = (&leases.context.backend, leases.background.clock);
+        let Share { fetch, .. } = &self.share(claim.name());
+        let deadline = Deadline::after(&leases.background, timeout);
+        let began = clock.now().minus(request.waited);
         let mut last = match fetch.try_lock() {
             Ok(last) => last,
-            Err(_) => match backend.acquire(claim, &request.acquire, request.timeout).await? {
+            Err(_) => match backend.acquire(claim, request, timeout).await? {
                 Acquired::Cached(None) => deadline.limit(fetch.lock()).await.map_err(|_| too_slow())?,
                 reply => return Ok(reply),
             },
@@ -68,7 +74,7 @@ impl Acquirer {
         }
         let any_size = AcquireRequest {
             max_result_len: Some(usize::MAX),
-            ..request.acquire
+            ..*request
         };
         let sent = clock.now();
         let reply = backend.acquire(claim, &any_size, deadline.left()).await?;

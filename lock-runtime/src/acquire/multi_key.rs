@@ -3,12 +3,11 @@
 //! A waiting call holds no lock. It keeps its queue position on every key that has refused it, so
 //! that later calls cannot starve it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::Acquirer;
-use super::request::Request;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, BackendError, BackendResult, Claim, Fences, QueueRequest, Refusal, Release,
 };
@@ -16,10 +15,9 @@ use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
+use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release;
 
-/// The first period for which a waiting call reserves a free key. Eight round trips are added.
-const FIRST_PERIOD: Duration = Duration::from_millis(400);
 /// A release that takes longer than this may have been sent twice, so a duplicate may still be in
 /// flight. The threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
@@ -27,53 +25,11 @@ const SLOW_RELEASE: Duration = Duration::from_millis(200);
 /// server, the limit is twice the latency of the first grant.
 const MAX_PARTIAL_HOLD: Duration = Duration::from_millis(500);
 
-/// The keys that have refused a call.
-///
-/// The call's position reserves such a key even after it becomes free. That can deadlock: the
-/// holder of another key may need the reserved key in a nested call. So reservations end after a
-/// period. The periods grow, so that the call eventually gets all its keys.
-#[derive(Default)]
-pub(super) struct ContendedKeys {
-    /// Indices into the call's keys.
-    pub(super) keys: Vec<usize>,
-    /// The call's arrival time by the clock of the first server that refused it.
-    pub(super) arrival: Option<u64>,
-    period: Duration,
-    /// When the current period ends. `None` until one of `keys` is free.
-    period_end: Option<BootInstant>,
-}
-
-impl ContendedKeys {
-    pub(super) fn record(&mut self, refusal: &Refusal, latency: Duration, now: BootInstant) {
-        self.arrival = self.arrival.or(refusal.arrival);
-        self.keys.extend(refusal.holders.iter().map(|holder| holder.key_index));
-        self.keys.sort_unstable();
-        self.keys.dedup();
-        if self.period_end.is_none() && self.keys.len() > refusal.holders.len() {
-            self.period = (self.period * 3 / 2).max(FIRST_PERIOD + latency * 8);
-            self.period_end = Some(now.plus(self.period));
-        }
-    }
-
-    pub(super) fn keeps_until(&self) -> BootInstant {
-        self.period_end.unwrap_or(BootInstant::NEVER)
-    }
-
-    /// Returns true if the call may keep its positions on free keys. Returns false at the end of
-    /// each period, and before the first refusal, when no period would limit the reservation.
-    pub(super) fn keeps_free_keys(&mut self, now: BootInstant) -> bool {
-        if self.period_end.take_if(|end| now >= *end).is_some() {
-            self.keys.clear();
-        }
-        !self.keys.is_empty()
-    }
-}
-
 type StepReply = (Claim, BackendResult<Acquired>);
 
 /// The lock groups (steps) that the server may have granted. Dropping this releases them.
 struct Taken<'a> {
-    acquirer: &'a Acquirer,
+    leases: &'a Arc<ActiveLeases>,
     steps: Vec<Claim>,
     ttl: Duration,
 }
@@ -81,7 +37,7 @@ struct Taken<'a> {
 impl Taken<'_> {
     /// Releases the steps. Returns false if a release may still reach the server later.
     async fn release(&mut self, deadline: &Deadline) -> bool {
-        let (backend, background) = (&self.acquirer.context().backend, self.acquirer.background());
+        let (backend, background) = (&self.leases.context.backend, &self.leases.background);
         let parts: Vec<_> = self.steps.iter().flat_map(|step| step.parts().into_owned()).collect();
         let release = |part| backend.release(part, Release::new(AfterRelease::Nothing), self.ttl);
         let in_time = deadline.within(background.latency.at_least(SLOW_RELEASE));
@@ -97,39 +53,41 @@ impl Taken<'_> {
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
         for step in self.steps.drain(..) {
-            release::give_up(&self.acquirer.active_leases, step, self.ttl);
+            release::give_up(self.leases, step, self.ttl);
         }
     }
 }
 
 /// Sends a request for each *step*: a group of locks that the backend can grant atomically.
 ///
+/// `contended` are the indices of the keys that have refused the call.
+///
 /// Cancel safe: after a drop, all locks are released in the background.
-pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendResult<Acquired> {
-    let (context, claim, ttl) = (acquirer.context(), &request.claim, request.acquire.ttl);
-    let (backend, deadline) = (
-        &context.backend,
-        Deadline::after(acquirer.background(), request.timeout),
-    );
+pub(super) async fn acquire(
+    leases: &Arc<ActiveLeases>,
+    claim: &Claim,
+    request: &AcquireRequest,
+    contended: &[usize],
+    timeout: Duration,
+) -> BackendResult<Acquired> {
+    let (context, ttl) = (&leases.context, request.ttl);
+    let (backend, deadline) = (&context.backend, Deadline::after(&leases.background, timeout));
     let steps = backend.steps(claim);
     if steps.len() < 2 {
-        return backend.acquire(claim, &request.acquire, request.timeout).await;
+        return backend.acquire(claim, request, timeout).await;
     }
     let is_contended = |step: &Claim| {
-        let mut keys = request
-            .contended
-            .iter()
-            .filter_map(|index| claim.keys.all().get(*index));
+        let mut keys = contended.iter().filter_map(|index| claim.keys.all().get(*index));
         keys.any(|key| step.keys.contain(key.name()))
     };
     let mut taken = Taken {
-        acquirer,
+        leases,
         steps: Vec::new(),
         ttl,
     };
     // The steps are requested in rounds. A round starts only if the previous one was granted.
     let mut round_ends = vec![steps.len()];
-    let position = request.acquire.queue.filter(|_| context.capabilities.has_wait_queues);
+    let position = request.queue.filter(|_| context.capabilities.has_wait_queues);
     match position {
         // First check that the contended keys are free, without locking them. Locking a key and
         // releasing it again would lose the call's position in that key's queue.
@@ -139,7 +97,7 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
                     only_looks: true,
                     ..queue
                 }),
-                ..request.acquire
+                ..*request
             };
             taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
             let looks = taken
@@ -155,27 +113,24 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         }
         // Without wait queues, two calls could livelock, each getting only some of its keys. To
         // avoid that, all calls lock their first key and their contended keys in the same order.
-        None if acquirer.background().latency.get() * 4 <= request.timeout => {
+        None if leases.background.latency.get() * 4 <= timeout => {
             let ends = (1..steps.len()).filter(|end| *end == 1 || is_contended(&steps[end - 1]));
             round_ends.splice(..0, ends);
         }
         None => {}
     }
-    let (mut replies, started) = (Vec::new(), acquirer.clock().now());
+    let (mut replies, started) = (Vec::new(), leases.background.clock.now());
     for (done, end) in (0..).zip(round_ends) {
         // The ttl runs from the first round. If two more rounds would exceed a third of the ttl or
         // half of the timeout, request all remaining locks now.
-        let limit = (ttl / 3).min(request.timeout / 2);
-        let is_late = done > 0 && acquirer.clock().now().since(started) / done * (done + 2) > limit;
+        let limit = (ttl / 3).min(timeout / 2);
+        let is_late = done > 0 && leases.background.clock.now().since(started) / done * (done + 2) > limit;
         let end = if is_late { steps.len() } else { end };
         taken.steps = steps[..end].to_vec();
-        let round = steps[replies.len()..end].iter().map(|step| async {
-            (
-                step.clone(),
-                backend.acquire(step, &request.acquire, deadline.left()).await,
-            )
-        });
-        collect_round(acquirer, round.collect(), &mut replies, ttl, started).await;
+        let round = steps[replies.len()..end]
+            .iter()
+            .map(|step| async { (step.clone(), backend.acquire(step, request, deadline.left()).await) });
+        collect_round(leases, round.collect(), &mut replies, ttl, started).await;
         if is_late || replies.iter().any(|(_, reply)| granted(reply).is_none()) {
             break;
         }
@@ -186,7 +141,7 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
         .collect();
     let refusal = merge_refusals(claim, replies);
     let outcome = match refusal {
-        Ok(refusal) if refusal.holders.is_empty() => common_grant(acquirer, &grants, ttl, &deadline).await,
+        Ok(refusal) if refusal.holders.is_empty() => common_grant(leases, &grants, ttl, &deadline).await,
         Ok(refusal) => {
             // The steps that were refused keep their positions.
             taken.steps = grants.into_iter().map(|(step, _)| step).collect();
@@ -211,7 +166,7 @@ pub(super) async fn acquire(acquirer: &Acquirer, request: &Request) -> BackendRe
 /// Adds the replies of a round to `replies`. If a reply is overdue, releases the granted steps and
 /// marks them as failed. That way, a hung server does not block keys on other servers.
 async fn collect_round(
-    acquirer: &Acquirer,
+    leases: &Arc<ActiveLeases>,
     mut round: FuturesUnordered<impl Future<Output = StepReply>>,
     replies: &mut Vec<StepReply>,
     ttl: Duration,
@@ -221,11 +176,11 @@ async fn collect_round(
     let is_granted = |(_, reply): &StepReply| granted(reply).is_some();
     loop {
         if limit.is_none() && replies.iter().any(is_granted) {
-            let now = acquirer.clock().now();
+            let now = leases.background.clock.now();
             limit = Some(now.plus(MAX_PARTIAL_HOLD.max(now.since(started) * 2)));
         }
         let next = match limit {
-            Some(limit) => acquirer.background().timeout_at(limit, round.next()).await,
+            Some(limit) => leases.background.timeout_at(limit, round.next()).await,
             None => Ok(round.next().await),
         };
         match next {
@@ -236,7 +191,7 @@ async fn collect_round(
     }
     let given_up: Vec<_> = replies.extract_if(.., |reply| is_granted(reply)).collect();
     for (step, _) in &given_up {
-        release::give_up(&acquirer.active_leases, step.clone(), ttl);
+        release::give_up(leases, step.clone(), ttl);
     }
     replies.extend(round.collect::<Vec<_>>().await);
     let reason = "the call locks several keys, and the server for one of them replied too slowly; check the load on \
@@ -258,7 +213,7 @@ fn granted(reply: &BackendResult<Acquired>) -> Option<(Fence, u32)> {
 
 /// Gives all steps the largest of their fencing tokens.
 async fn common_grant(
-    acquirer: &Acquirer,
+    leases: &Arc<ActiveLeases>,
     grants: &[(Claim, (Fence, u32))],
     ttl: Duration,
     deadline: &Deadline,
@@ -269,7 +224,7 @@ async fn common_grant(
         .max()
         .unwrap_or(Fence::from(0));
     let behind = grants.iter().filter(|(_, (own, _))| *own < fence);
-    let backend = &acquirer.context().backend;
+    let backend = &leases.context.backend;
     let raised: Vec<_> = behind
         .map(|(step, _)| backend.raise_fence(step, fence, ttl, deadline.left()))
         .collect();

@@ -10,8 +10,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::request::{Grant, Timing};
-use crate::backend::{Capabilities, Claim};
+use super::grant::Timing;
+use super::waiter_claim::WaiterClaim;
+use crate::backend::Capabilities;
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -87,43 +88,19 @@ pub(super) struct Queues {
 
 /// The state of a call that is shared with other calls, releases and the shutdown.
 pub(super) struct Waiter {
-    pub(super) claim: Claim,
+    pub(super) claim: WaiterClaim,
     pub(super) options: ResolvedOptions,
     /// When the call arrived. This determines its position in the server's wait queue.
     pub(super) arrived: BootInstant,
     pub(super) queue: Option<QueueName>,
-    /// The server may have a lock or a position for `claim`. Whoever removes this waiter must
-    /// release the claim, or turn it into a lease.
-    pub(super) is_stored: bool,
-    /// What `Successor::waiter` points to. Clear it before `claim` is released.
-    pub(super) as_successor: Option<Arc<()>>,
-    pub(super) request: RequestState,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
     pub(super) is_woken: bool,
-    pub(super) handed_off: Option<Box<Grant>>,
     /// Notifies the call that its state has changed.
     pub(super) changed: Arc<Notify>,
     /// Dropping these guards cancels the request in flight, and stops a shutdown from waiting for
     /// the call.
     pub(super) _guards: (DropGuard, TaskTrackerToken),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestState {
-    /// The call has handled the reply to its last request, if it has sent one.
-    None,
-    /// The request waits for the background thread.
-    Spawned,
-    /// The background thread has started the request, and the call has not handled the reply yet.
-    Sent,
-}
-
-impl Waiter {
-    /// Returns true if the server does not store the claim, and no request is in flight.
-    pub(super) fn is_idle(&self) -> bool {
-        !self.is_stored && self.request == RequestState::None
-    }
 }
 
 #[derive(Default)]
@@ -151,7 +128,7 @@ pub(super) enum LastReply {
 impl Queues {
     /// Adds a call. If it may wait, it joins the longest queue among its keys.
     pub(super) fn insert(&mut self, waiter: Box<Waiter>) -> CallId {
-        let (claim, options) = (&waiter.claim, &waiter.options);
+        let (claim, options) = (waiter.claim.get(), &waiter.options);
         let keys = claim.keys.all().iter().filter(|_| options.wait.holder.is_some());
         let lengths = keys.map(|key| QueueName::new(key, options)).map(|name| {
             let len = self.by_name.get(&name).map_or(0, |queue| queue.calls.len());
@@ -171,7 +148,7 @@ impl Queues {
     pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Waiter>> {
         self.move_to(id, None);
         let mut waiter = self.waiters.remove(&id)?;
-        waiter.as_successor = None;
+        waiter.claim.withdraw_as_successor();
         Some(waiter)
     }
 
@@ -210,7 +187,7 @@ impl Queues {
         let old = old.filter(|old| *old != name).and_then(|old| self.by_name.get(old));
         let follows = |other: &&CallId| {
             let waiter = self.waiters.get(other);
-            waiter.is_some_and(|waiter| waiter.is_idle() && waiter.claim.keys.contain(&name.lock))
+            waiter.is_some_and(|waiter| waiter.claim.is_idle() && waiter.claim.get().keys.contain(&name.lock))
         };
         let younger = old.into_iter().flat_map(|old| old.calls.range(id..));
         let followers: Vec<_> = younger.filter(follows).copied().collect();

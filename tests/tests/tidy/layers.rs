@@ -39,9 +39,10 @@ fn each_layer_imports_only_lower_layers() {
 }
 
 #[test]
-fn macro_lease_and_background_modules_have_no_import_cycle() {
+fn macro_acquire_lease_and_background_modules_have_no_import_cycle() {
     for (folder, prefix) in [
         ("lock-macros/src", &[][..]),
+        ("lock-runtime/src/acquire", &["acquire".to_owned()]),
         ("lock-runtime/src/lease", &["lease".to_owned()]),
         ("lock-runtime/src/background", &["background".to_owned()]),
     ] {

@@ -1,7 +1,7 @@
 //! Tests calls with several keys, on a backend that needs one request per key.
 
 use super::*;
-use crate::acquire::multi_key::ContendedKeys;
+use crate::acquire::contended_keys::ContendedKeys;
 use crate::backend::BackendResult;
 use crate::background::clock::BootInstant;
 

@@ -1,0 +1,66 @@
+//! [`Acquirer`]: the state that all acquire calls of one manager share.
+
+use std::sync::Arc;
+
+use super::circuit_breaker::CircuitBreaker;
+#[cfg(feature = "once")]
+use super::large_results::LargeResults;
+use super::wait_queues::{WaitQueues, Waiter};
+use crate::background::clock::Clock;
+use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
+use crate::lease::active_leases::ActiveLeases;
+use crate::lease::release;
+
+/// Acquires locks. A manager has one `Acquirer` for the real clock, and one for each test runtime
+/// with a paused clock.
+pub(crate) struct Acquirer {
+    pub(crate) active_leases: Arc<ActiveLeases>,
+    pub(super) queues: Arc<WaitQueues>,
+    pub(super) breaker: Arc<CircuitBreaker>,
+    #[cfg(feature = "once")]
+    pub(super) large_results: LargeResults,
+}
+
+impl Acquirer {
+    pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Arc<Self> {
+        let queues = Arc::new(WaitQueues::new(&context.capabilities));
+        context.capabilities.releases.start(&background);
+        let active_leases = Arc::new(ActiveLeases::new(context, background, Arc::clone(&queues) as _));
+        Arc::new(Self {
+            breaker: CircuitBreaker::new(Arc::clone(&active_leases)),
+            active_leases,
+            queues,
+            #[cfg(feature = "once")]
+            large_results: LargeResults::default(),
+        })
+    }
+
+    /// Ends the calls that a shutdown rejects. Releases their claims too, because their futures may
+    /// never be polled again.
+    pub(crate) fn end_closed_calls(&self) {
+        let is_closed = |waiter: &Waiter| self.context().is_closed_to(waiter.options.caller);
+        for waiter in self.queues.with(|queues| queues.remove_if(is_closed)) {
+            self.give_up(&waiter);
+        }
+    }
+
+    /// Releases the lock or queue position that the server may still store for an ended call.
+    pub(super) fn give_up(&self, waiter: &Waiter) {
+        if let Some(claim) = waiter.claim.stored() {
+            release::give_up(&self.active_leases, claim.clone(), waiter.options.lease.ttl);
+        }
+    }
+
+    pub(super) fn context(&self) -> &Arc<ManagerContext> {
+        &self.active_leases.context
+    }
+
+    pub(crate) fn clock(&self) -> Clock {
+        self.background().clock
+    }
+
+    pub(crate) fn background(&self) -> &Arc<BackgroundRuntime> {
+        &self.active_leases.background
+    }
+}

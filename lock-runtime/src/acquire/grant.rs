@@ -1,0 +1,98 @@
+//! A lock that the server or a hand-off has granted, before it becomes a lease.
+
+use std::time::Duration;
+
+use crate::backend::{Claim, Fences};
+use crate::background::clock::BootInstant;
+use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
+use crate::options::{LeaseOptions, LockMode};
+
+/// The most fencing tokens that one grant reserves: one for its lease, and one for each hand-off.
+pub(super) const MAX_FENCES: u64 = 64;
+/// How long after its grant a lock may be handed off. The limit gives other processes their turn.
+const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
+/// The latest first renewal of a lock that was granted with a shortened ttl. The delay saves the
+/// renewal if the body is quick.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
+/// A lease needs this much time left for its first renewal, or a tenth of the ttl if that is less.
+/// This is the longest round trip that the library is designed for.
+const MAX_RENEWAL_MARGIN: Duration = Duration::from_millis(250);
+
+/// A lock that was granted to a call. It becomes a lease when the call is next polled.
+pub(super) struct Grant {
+    pub(super) lease: NewLease,
+    /// How many more calls of the same mode can hold the lock.
+    pub(super) room: usize,
+    /// When the request was sent, or the time of the hand-off.
+    pub(super) sent: BootInstant,
+}
+
+/// When a request was sent, and when its reply arrived. The caller may be polled much later.
+#[derive(Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) sent: BootInstant,
+    pub(super) replied: BootInstant,
+}
+
+impl Timing {
+    pub(super) fn latency(self) -> Duration {
+        self.replied.since(self.sent)
+    }
+}
+
+impl Grant {
+    /// Creates a grant for the `ttl` that the server has set. The ttl counts from the request, not
+    /// from the reply (Redis documentation; node-redlock#296).
+    pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
+        let (deadline, mut next_renewal) = (deadline(timing.sent, ttl), next_renewal(timing.sent, options));
+        if ttl < options.ttl {
+            let delay = FIRST_RENEWAL_DELAY.min(deadline.since(timing.replied) / 4);
+            next_renewal = next_renewal.min(timing.replied.plus(delay));
+        }
+        let budget = HandOffBudget {
+            left: fences.count - 1,
+            requested_at: timing.sent,
+            until: timing.replied.plus(HAND_OFF_PERIOD),
+        };
+        let lease = NewLease {
+            claim,
+            fence: fences.first,
+            deadline,
+            next_renewal,
+            granted_at: timing.replied,
+            hand_offs: (budget.left > 0).then(|| Box::new(budget)),
+        };
+        Self {
+            lease,
+            room: 0,
+            sent: timing.sent,
+        }
+    }
+
+    pub(super) fn timing(&self) -> Timing {
+        let (sent, replied) = (self.sent, self.lease.granted_at);
+        Timing { sent, replied }
+    }
+
+    /// Returns false if too little time is left to renew the lease, or if the call was polled so
+    /// late that the grant has lost half of its remaining time.
+    pub(super) fn is_usable(&self, now: BootInstant, options: &LeaseOptions) -> bool {
+        let for_renewal = match options.renew_every {
+            Some(_) => MAX_RENEWAL_MARGIN.min(options.ttl / 10),
+            None => Duration::ZERO,
+        };
+        let at_grant = self.lease.deadline.since(self.lease.granted_at);
+        self.lease.deadline.since(now) > for_renewal.max(at_grant / 2)
+    }
+
+    /// Returns until when the next waiter of this process sends no request. A hand-off or release
+    /// before then is cheaper, because that waiter has no position on the server and no poll in
+    /// flight.
+    pub(super) fn quiet_until(&self) -> BootInstant {
+        match (&self.lease.hand_offs, self.lease.claim.value.mode) {
+            (Some(budget), _) => budget.until,
+            (None, LockMode::Exclusive) => self.lease.granted_at.plus(HAND_OFF_PERIOD),
+            (None, _) => self.lease.granted_at,
+        }
+    }
+}

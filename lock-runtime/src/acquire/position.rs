@@ -1,0 +1,42 @@
+//! A call's position in the server's wait queue, and the grants that arrive for it.
+
+use super::grant::{Grant, Timing};
+use crate::backend::{Claim, Fences, Notification, QueueRequest, Subscription};
+use crate::background::clock::BootInstant;
+use crate::options::LeaseOptions;
+
+/// The last request for a position, and the subscription to its notifications.
+pub(super) struct Position {
+    pub(super) claim: Claim,
+    pub(super) request: QueueRequest,
+    pub(super) sent: BootInstant,
+    pub(super) subscription: Box<dyn Subscription>,
+}
+
+impl Position {
+    /// Returns the grant in `notification`, or `None` if it has no usable one.
+    pub(super) fn grant(&self, notification: Notification, now: BootInstant, options: &LeaseOptions) -> Option<Grant> {
+        let Notification::Granted { fence, request_number } = notification else {
+            return None;
+        };
+        let (request, sent) = (self.request, self.sent);
+        // The grant's ttl is counted from the last request, so the grant must belong to that
+        // request. Half of the ttl must also be left, to allow for the first renewal.
+        let is_usable = request_number == request.request_number && now < sent.plus(request.grant_ttl / 2);
+        if !is_usable {
+            return None;
+        }
+        let fences = Fences {
+            first: fence,
+            count: request.fences,
+        };
+        let timing = Timing { sent, replied: now };
+        Some(Grant::new(
+            self.claim.clone(),
+            fences,
+            request.grant_ttl,
+            timing,
+            options,
+        ))
+    }
+}

@@ -1,0 +1,145 @@
+//! [`TimeLimits`]: when a call gives up.
+
+use std::time::Duration;
+
+use super::grant::Timing;
+use crate::backend::{BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
+use crate::background::backoff::JitteredBackoff;
+use crate::background::clock::BootInstant;
+use crate::options::WaitLimits;
+
+/// How long a non-waiting call retries failed requests. Such a call must return within 5 s.
+const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
+const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+/// The two limits of a call.
+///
+/// It waits for a *holder* until its deadline, which is fixed when it begins. It waits for the
+/// *backend* until an outage has lasted for `wait.backend` or `wait.outage`, but not beyond that
+/// deadline. An outage begins with the first failed request of the call or of its queue, and any
+/// reply ends it. Time in which the call was not polled is no part of it: that is the caller's
+/// delay, not the backend's.
+pub(super) struct TimeLimits {
+    wait: WaitLimits,
+    pub(super) started: BootInstant,
+    /// When the call stops waiting for a holder.
+    pub(super) deadline: BootInstant,
+    /// The start of the current outage.
+    failing_since: Option<BootInstant>,
+    was_refused: bool,
+    retries: JitteredBackoff,
+}
+
+/// What a call does after a failed request.
+pub(super) enum AfterFailure {
+    RetryAt(BootInstant),
+    ReturnConflict,
+    ReturnFailure,
+}
+
+impl TimeLimits {
+    pub(super) fn new(wait: WaitLimits, started: BootInstant) -> Self {
+        Self {
+            wait,
+            started,
+            deadline: started.plus(wait.holder.unwrap_or_default()),
+            failing_since: None,
+            was_refused: false,
+            retries: JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
+        }
+    }
+
+    /// Records that the call's queue has been failing since `since`.
+    pub(super) fn join_outage(&mut self, since: BootInstant) {
+        // The call's own start of the outage is later if it began later, or was not polled.
+        self.failing_since = Some(self.outage_start(self.started).max(since));
+    }
+
+    /// Records that the call's queue has got a reply.
+    pub(super) fn end_outage(&mut self) {
+        self.failing_since = None;
+    }
+
+    pub(super) fn record_refusal(&mut self) {
+        self.was_refused = true;
+        self.end_outage();
+    }
+
+    /// Records that the call was not polled for this long.
+    pub(super) fn exclude(&mut self, unpolled: Duration) {
+        self.failing_since = self.failing_since.map(|since| since.plus(unpolled));
+    }
+
+    /// Returns the start of the current outage, or else `otherwise`.
+    pub(super) fn outage_start(&self, otherwise: BootInstant) -> BootInstant {
+        self.failing_since.unwrap_or(otherwise)
+    }
+
+    /// Returns when a call that does not poll gives up on the backend. Returns `None` if it must
+    /// watch for an outage itself, because it has an `outage_timeout`.
+    pub(super) fn passive_deadline(&self, now: BootInstant) -> Option<BootInstant> {
+        let must_watch = self.failing_since.is_none() && self.wait.outage != Duration::MAX;
+        (!must_watch).then(|| self.backend_deadline(now, self.wait.outage))
+    }
+
+    /// Returns how long to wait for a reply, which a healthy server sends within `grace`. The
+    /// timeout starts short, so that an outage is logged early. It grows while requests fail, so
+    /// that a very slow server can still reply.
+    pub(super) fn reply_timeout(&self, now: BootInstant, grace: Duration) -> Duration {
+        let max_outage = self.wait.outage.saturating_add(grace - REPLY_GRACE);
+        let until_deadline = self.backend_deadline(now, max_outage).since(now) + REPLY_GRACE;
+        until_deadline.min(REPLY_TIMEOUT + now.since(self.outage_start(now)))
+    }
+
+    pub(super) fn after_failure(&mut self, kind: BackendErrorKind, timing: Timing, now: BootInstant) -> AfterFailure {
+        let waits_for_backend = self.wait.backend.is_some();
+        match kind {
+            _ if kind.is_final() => AfterFailure::ReturnFailure,
+            // These failures are slow or add load, so only a call that waits retries them.
+            BackendErrorKind::Unconfirmed | BackendErrorKind::Overloaded if !waits_for_backend => {
+                AfterFailure::ReturnFailure
+            }
+            BackendErrorKind::Split => self.after_split_vote(timing, now),
+            _ => self.back_off(timing, now, self.wait.outage),
+        }
+    }
+
+    /// A grant came too late to be used. `outage_timeout` does not apply, because the server replies.
+    pub(super) fn after_late_grant(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
+        self.back_off(timing, now, Duration::MAX)
+    }
+
+    fn after_split_vote(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
+        // Report a conflict only if the call has seen a holder. Otherwise all competing calls could
+        // report one although none of them got the lock.
+        if self.was_refused && timing.replied >= self.deadline {
+            return AfterFailure::ReturnConflict;
+        }
+        // A split can last for a whole lease, if one of the holder's votes is on a server that is
+        // down. So a call that waits for a holder does not count it as an outage.
+        if self.wait.holder.is_some() {
+            self.end_outage();
+        }
+        self.back_off(timing, now, Duration::MAX)
+    }
+
+    fn back_off(&mut self, timing: Timing, now: BootInstant, max_outage: Duration) -> AfterFailure {
+        self.failing_since.get_or_insert(timing.sent);
+        let give_up_at = self.backend_deadline(timing.sent, max_outage);
+        if timing.replied >= give_up_at {
+            return AfterFailure::ReturnFailure;
+        }
+        self.exclude(now.since(timing.replied));
+        AfterFailure::RetryAt(timing.replied.plus(self.retries.next()).min(give_up_at))
+    }
+
+    /// Returns when the call gives up if all requests from `now` on fail.
+    fn backend_deadline(&self, now: BootInstant, max_outage: Duration) -> BootInstant {
+        let patience = self.wait.backend.unwrap_or(RETRY_PERIOD).min(max_outage);
+        let deadline = self.outage_start(now).plus(patience);
+        match self.wait.holder {
+            Some(_) => deadline.min(self.deadline),
+            None => deadline,
+        }
+    }
+}
