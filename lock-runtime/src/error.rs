@@ -213,8 +213,8 @@ pub enum LockError {
         /// The URL schemes of the backends that support the option.
         backends: &'static str,
     },
-    /// The cached result for this key belongs to a call with a different `fingerprint`. The body did
-    /// not run.
+    /// The cached result for this key belongs to a call with a different `fingerprint`. The body
+    /// did not run.
     #[cfg(feature = "once")]
     #[error("the cached result of lock `{key}` does not match this call: {reason}")]
     #[non_exhaustive]

@@ -53,8 +53,8 @@ impl LockError {
     /// Like [`http_status`](Self::http_status), this describes only the lock call that failed. If
     /// that call is nested in a locked body, or is [`extend`](crate::Lease::extend) or
     /// [`release`](crate::LockGuard::release), the code before it may have had an effect, and a
-    /// retry would repeat it. So acquire nested locks before any effect, and convert later errors to a
-    /// status that clients do not retry.
+    /// retry would repeat it. So acquire nested locks before any effect, and convert later errors
+    /// to a status that clients do not retry.
     ///
     /// ```
     /// use lock_runtime::{LockError, LostReason};

@@ -431,8 +431,8 @@ impl<'a> AcquireCall<'a> {
         handle.map(Some).ok_or_else(|| self.shut_down())
     }
 
-    /// Releases the claim, and moves to the back of the queue. Otherwise a caller that always misses
-    /// its grant would starve the other waiters.
+    /// Releases the claim, and moves to the back of the queue. Otherwise a caller that always
+    /// misses its grant would starve the other waiters.
     fn start_over(&mut self, now: BootInstant) -> Result<(), LockError> {
         self.leave();
         self.cancelled = CancellationToken::new();

@@ -104,7 +104,8 @@ impl TimeLimits {
         }
     }
 
-    /// A grant came too late to be used. `outage_timeout` does not apply, because the server replies.
+    /// A grant came too late to be used. `outage_timeout` does not apply, because the server
+    /// replies.
     pub(super) fn after_late_grant(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
         self.back_off(timing, now, Duration::MAX)
     }

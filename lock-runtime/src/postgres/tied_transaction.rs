@@ -62,8 +62,8 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 /// continues in a task of the current tokio runtime.
 ///
 /// If the lease is lost during a commit, the locked call waits up to 5 s for the commit. If it
-/// succeeds, the body continues without the lock, up to the next `await` that has to wait. So if the
-/// commit is the body's last `await`, the call returns the body's value instead of
+/// succeeds, the body continues without the lock, up to the next `await` that has to wait. So if
+/// the commit is the body's last `await`, the call returns the body's value instead of
 /// [`LockError::Lost`].
 #[must_use = "a transaction is rolled back when it is dropped"]
 pub struct TiedTransaction {

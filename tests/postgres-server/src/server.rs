@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
@@ -210,6 +211,12 @@ impl Pgpool {
         process.write("pgpool.conf", &settings);
         process.write("pcp.conf", "");
         process.start("pgpool", &["-n", "-f", "pgpool.conf", "-F", "pcp.conf"]);
+        // Pgpool accepts clients before it has found the primary, and takes the first backend for it.
+        let (log, began) = (process.folder.join("log"), Instant::now());
+        while !std::fs::read_to_string(&log).unwrap().contains("successfully started") {
+            assert!(began.elapsed() < Duration::from_secs(60), "Pgpool has found no primary");
+            std::thread::sleep(Duration::from_millis(10));
+        }
         Self(process)
     }
 

@@ -57,9 +57,11 @@ pub(crate) fn read_only(server: &RedisServer) {
     server.try_cli(&["SET", "a", "b"]).unwrap_err();
 }
 
-/// Waits until a waiter for `key` is queued, which implies that it has subscribed.
+/// Waits until a waiter for `key` is queued and has subscribed, which it does on another connection.
 pub(crate) async fn until_subscribed(server: &RedisServer, key: &str) {
     eventually("a waiter is queued", TIMEOUT, async || server.queue_length(key) == 1).await;
+    let has_subscribed = async || !server.cli(&["PUBSUB", "CHANNELS"]).is_empty();
+    eventually("the waiter has subscribed", TIMEOUT, has_subscribed).await;
 }
 
 /// Returns the channel that notifies the waiters for `key`.

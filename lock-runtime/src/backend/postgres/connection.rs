@@ -38,9 +38,9 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.run') AND query_start < now() - interval '50 ms')";
 
-/// Selects why the server cannot store locks (NULL if it can), whether the schema exists, the server
-/// process id, and the default isolation level. It changes nothing, because others may use the
-/// session too.
+/// Selects why the server cannot store locks (NULL if it can), whether the schema exists, the
+/// server process id, and the default isolation level. It changes nothing, because others may use
+/// the session too.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN version() ~ 'PGlite|Emscripten' THEN 'this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; use a PostgreSQL server, or the URL `memory://`'
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; point the URL at the primary'

@@ -260,7 +260,8 @@ impl TrustedRoots {
         Ok(Self { roots, named })
     }
 
-    /// Lets rustls verify the server's chain. Returns its certificate, whose name is not checked yet.
+    /// Lets rustls verify the server's chain. Returns its certificate, whose name is not checked
+    /// yet.
     pub(super) fn verify_chain<'a>(
         &self,
         server: &'a CertificateDer<'a>,
