@@ -51,6 +51,7 @@ impl Grant {
         }
         let budget = HandOffBudget {
             left: fences.count - 1,
+            first: fences.first,
             requested_at: timing.sent,
             until: timing.replied.plus(HAND_OFF_PERIOD),
         };

@@ -95,10 +95,12 @@ impl ActiveLeases {
         self.timer.remove(lease);
         // There is no need to read the clock: `start_release` has just checked the deadline.
         let lost = lease.recorded_loss();
-        // The next waiter must not get a lock that may no longer exist.
+        // The next waiter must not get a lock that may no longer exist, and only the server can
+        // make it wait for a tied transaction.
         let may_hand_off = lost.is_none()
             && lease.options.hold_at_least.is_none()
             && !self.context.is_closed_to(Caller::Outside)
+            && !lease.is_tied()
             && !self.timer.may_be_lost(lease);
         let pending = match lease.hand_offs.as_deref().filter(|_| may_hand_off) {
             Some(budget) if self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),

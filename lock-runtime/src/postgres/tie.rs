@@ -24,6 +24,8 @@ use crate::lease::reentrancy::current;
 #[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
     value: String,
+    /// The fencing token in the holder's row on the server.
+    fence: u64,
     pub(super) lease: Lease,
 }
 
@@ -129,10 +131,13 @@ impl Tie {
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
-        Ok((Self::new(&self.lease, Some(StoreResult { result, result_ms })), value))
+        Ok((
+            Self::new(&self.lease, self.fence, Some(StoreResult { result, result_ms })),
+            value,
+        ))
     }
 
-    fn new(lease: &Lease, result: Option<StoreResult<'_>>) -> Self {
+    fn new(lease: &Lease, fence: u64, result: Option<StoreResult<'_>>) -> Self {
         #[derive(serde_derive::Serialize)]
         struct Value<'a> {
             names: Vec<&'a str>,
@@ -140,9 +145,10 @@ impl Tie {
             #[serde(flatten)]
             result: Option<StoreResult<'a>>,
         }
-        let (names, fence) = (lease.keys().iter().map(Key::name).collect(), lease.fence().get());
+        let names = lease.keys().iter().map(Key::name).collect();
         Self {
             value: json::encode(&Value { names, fence, result }),
+            fence,
             lease: lease.clone(),
         }
     }
@@ -175,6 +181,6 @@ impl Lease {
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
         self.inner().context.capabilities.require_transactions(self.key())?;
-        Ok(Tie::new(self, None))
+        Ok(Tie::new(self, self.inner().begin_tie().get(), None))
     }
 }

@@ -245,6 +245,7 @@ impl TiedTransaction {
                 if let (Some(value), Some(pending)) = (result, lease.inner().result.get()) {
                     pending.committed.get_or_init(|| value);
                 }
+                lease.inner().end_tie();
                 lease.inner().commits_or_init().succeed();
                 // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit
                 // it, because a drop would show up as a rollback in the server's statistics.

@@ -79,6 +79,9 @@ pub(super) struct Acquire<'a> {
     waited_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) max_result_len: Option<usize>,
+    /// The number of fencing tokens to reserve, if it is more than one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) fences: Option<u64>,
     #[serde(flatten)]
     position: Option<Position>,
 }
@@ -111,6 +114,7 @@ impl<'a> Acquire<'a> {
             ttl_ms: millis(request.ttl),
             waited_ms: (request.queue.is_some() || !request.waited.is_zero()).then(|| millis(request.waited)),
             max_result_len: request.max_result_len,
+            fences: Some(request.fences()).filter(|count| *count > 1),
             position: request.queue.map(|queue| Position {
                 calls: queue.calls,
                 position_ms: millis(queue.position_ttl),
@@ -189,17 +193,16 @@ pub(super) enum AcquireReply {
 }
 
 impl AcquireReply {
-    pub(super) fn into_acquired(self, claim: &Claim) -> Option<Acquired> {
+    /// `count` is the number of fencing tokens that the request asked for.
+    pub(super) fn into_acquired(self, claim: &Claim, count: u64) -> Option<Acquired> {
         match self {
-            // Return only one fencing token. A hand-off to the next waiter needs a spare token, so
-            // this prevents hand-offs. The server would not see a hand-off, and would still accept
-            // transactions tied to the old holder.
             Self::Granted {
                 fence, free_permits, ..
-            } => Some(Acquired::Granted {
-                fences: Fences::one(fence.into()),
-                free_permits,
-            }),
+            } => {
+                let first = fence.into();
+                let fences = Fences { first, count };
+                Some(Acquired::Granted { fences, free_permits })
+            }
             Self::Refused(locks) => {
                 let holder = |lock: Lock| {
                     Some(StoredLock {

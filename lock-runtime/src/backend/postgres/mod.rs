@@ -228,7 +228,9 @@ impl PostgresBackend {
         {
             self.database.warn_of_old_snapshot(pid);
         }
-        reply.into_acquired(claim).ok_or_else(error::unreadable_reply)
+        reply
+            .into_acquired(claim, request.fences())
+            .ok_or_else(error::unreadable_reply)
     }
 
     /// Queues a release immediately, rather than when the future is first polled.

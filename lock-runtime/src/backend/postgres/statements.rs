@@ -70,7 +70,10 @@ impl From<Request<'_>> for Encoded {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
             }
             Request::Acquire(acquire)
-                if acquire.mode == "exclusive" && acquire.names.len() == 1 && acquire.max_result_len.is_none() =>
+                if acquire.mode == "exclusive"
+                    && acquire.names.len() == 1
+                    && acquire.max_result_len.is_none()
+                    && acquire.fences.is_none() =>
             {
                 let ttl_ms = acquire.ttl_ms.cast_signed();
                 Some((acquire.token.to_string(), acquire.value, Some(ttl_ms)))

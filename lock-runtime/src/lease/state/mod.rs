@@ -97,6 +97,8 @@ struct Progress {
     max_end: BootInstant,
     next_renewal: BootInstant,
     is_renewing: bool,
+    /// The number of ties whose transaction may still commit.
+    ties: u32,
     /// Counts this lease as failing in the outage log. It is `Some` from a failed renewal until the
     /// next successful one.
     failing: Option<Box<FailureGuard>>,
@@ -160,6 +162,7 @@ impl LeaseInner {
             max_end: max_end.unwrap_or(BootInstant::NEVER),
             next_renewal: grant.next_renewal,
             is_renewing: false,
+            ties: 0,
             failing: None,
             finished_at: BootInstant::NEVER,
             held: Some(context.held_leases.token()),
@@ -299,6 +302,31 @@ impl LeaseInner {
         }
     }
 
+    /// Counts a new tie, and returns the fencing token that it must present to the server.
+    ///
+    /// The server cannot tell apart the leases of one grant. So a lease with a tie is not handed
+    /// off, and a lease that may have been handed off gets a token that the server rejects.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn begin_tie(&self) -> Fence {
+        let mut progress = self.progress.lock();
+        progress.ties = progress.ties.saturating_add(1);
+        match &self.hand_offs {
+            None => self.fence,
+            Some(_) if progress.is_released => Fence::from(0),
+            Some(budget) => budget.first,
+        }
+    }
+
+    /// Records that the only transaction of a tie has committed.
+    #[cfg(feature = "sqlx")]
+    pub(crate) fn end_tie(&self) {
+        self.progress.lock().ties -= 1;
+    }
+
+    pub(crate) fn is_tied(&self) -> bool {
+        self.progress.lock().ties > 0
+    }
+
     /// Returns the lease's commits, to register one.
     #[cfg(feature = "sqlx")]
     pub(crate) fn commits_or_init(&self) -> &Commits {
@@ -426,6 +454,10 @@ pub(crate) struct HandOffBudget {
     /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
     /// only a limited number when it granted the lock.
     pub(crate) left: u64,
+    /// The grant's first fencing token. The server knows the lock by it, because it sees no
+    /// hand-off.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only a tie needs it"))]
+    pub(crate) first: Fence,
     /// When the reserved fencing tokens were requested. A call that began later gets no hand-off:
     /// the server may have lost the lock and issued a larger token before that call began.
     pub(crate) requested_at: BootInstant,

@@ -76,9 +76,8 @@ BEGIN
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
-    RAISE 'the lease with fencing token % is lost, so this transaction must not commit; if this happens every time, '
-      'check that the transaction begins inside the locked body and uses the same database as the locks', lease_fence
-        USING ERRCODE = 'DL001';
+    RAISE 'the lease is lost, so this transaction must not commit; if this happens every time, check that the '
+      'transaction begins inside the locked body and uses the same database as the locks' USING ERRCODE = 'DL001';
   END IF;
   -- Take an advisory lock on the hash of the owner token, so that `open_tie` can find this session
   -- in `pg_locks`. That view does not show the row lock taken above. After 16 ties in one
@@ -300,6 +299,20 @@ BEGIN
   RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
 
+-- Reserves `count` consecutive fencing tokens, and returns the first. Other locks draw from the
+-- sequence meanwhile, and may get the same tokens. That only moves the sequence further, whereas
+-- `setval` could move it back.
+CREATE OR REPLACE FUNCTION distributed_lock.next_fences(lowest bigint, count bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  first bigint := next_fence(lowest);
+BEGIN
+  IF count > 1 THEN
+    PERFORM nextval('fence') FROM generate_series(2, count);
+  END IF;
+  RETURN first;
+END $$;
+
 -- Grants all of the claim's locks, or none. Returns:
 -- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a
 --   session that blocks VACUUM, if any)
@@ -383,7 +396,7 @@ BEGIN
     SELECT array_agg(name) INTO left_queues FROM gone;
     DELETE FROM holder WHERE name = ANY (used) AND token = own;
   END IF;
-  new_fence := next_fence(highest_horizon);
+  new_fence := next_fences(highest_horizon, (request->'fences')::bigint);
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence,
       (request->'ttl_ms')::bigint, false,

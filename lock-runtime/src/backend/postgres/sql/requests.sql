@@ -129,7 +129,7 @@ BEGIN
         WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
     FROM jsonb_array_elements(requests) WITH ORDINALITY
     WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL
-      AND NOT value ? 'max_result_len' AND value->'names'->>0 <> ALL (repeated)
+      AND NOT value ?| '{max_result_len,fences}' AND value->'names'->>0 <> ALL (repeated)
     OFFSET 0) a
   WHERE CASE WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low) OFFSET 0)
     THEN false
