@@ -258,6 +258,10 @@ pub(crate) fn token_of(value: &str) -> &str {
     ValueParts::of(value).token
 }
 
+pub(crate) fn since_of(value: &str) -> Option<SystemTime> {
+    ValueParts::of(value).since
+}
+
 pub(crate) fn owner_of(value: &str) -> &str {
     ValueParts::of(value).owner
 }

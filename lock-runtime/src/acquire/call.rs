@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::acquirer::Acquirer;
 use super::contended_keys::ContendedKeys;
 use super::grant::{Grant, MAX_FENCES, Timing};
+use super::polls::{MAX_POLL_INTERVAL, Polls};
 use super::position::Position;
 use super::request::Request;
 use super::time_limits::{AfterFailure, TimeLimits};
@@ -17,9 +18,8 @@ use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
 use super::waiter_claim::WaiterClaim;
 use crate::backend::{
     AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, Claim, Notification, POSITION_TTL,
-    QueueRequest, REPLY_GRACE, Refusal, SubscribeTo,
+    QueueRequest, REPLY_GRACE, Refusal, SubscribeTo, WaitsFor,
 };
-use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::FailingAcquire;
 use crate::duration::whole_millis;
@@ -31,8 +31,6 @@ use crate::lease::release;
 use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
-/// The longest poll interval of a waiter that is in the server's wait queue.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A waiter that times out reuses its queue's last refusal as its error, up to this age.
 const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
 /// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
@@ -56,7 +54,7 @@ pub(super) struct AcquireCall<'a> {
     limits: TimeLimits,
     /// When the call sends its next request, if it is the one that polls the server.
     next_request: BootInstant,
-    polls: JitteredBackoff,
+    polls: Polls,
     /// `Some` if the call's last request asked for a position in the server's wait queue.
     position: Option<Box<Position>>,
     contended: ContendedKeys,
@@ -116,7 +114,7 @@ impl<'a> AcquireCall<'a> {
             cancelled: CancellationToken::new(),
             limits: TimeLimits::new(options.wait, started),
             next_request: started,
-            polls: JitteredBackoff::new(options.backoff.0, options.backoff.1),
+            polls: Polls::new(options.backoff),
             position: None,
             contended: ContendedKeys::default(),
             earlier_releases: Vec::new(),
@@ -351,12 +349,11 @@ impl<'a> AcquireCall<'a> {
         // Round to whole seconds to keep the value stable: PostgreSQL rewrites the waiter's row
         // whenever the value changes.
         let position_ttl = POSITION_TTL + Duration::from_secs((self.latency() * 2).as_secs());
-        // A release must not grant the lock directly to a call with `once`, because that would skip
-        // the check for a cached result.
-        let is_plain = claim.is_plain() && !self.options.accepts_result;
-        let may_hand_off = is_plain && context.hand_off;
+        // Only the call's own request checks its other keys, and looks for a cached result.
+        let must_ask = self.keys.are_several() || self.options.accepts_result;
+        let may_hand_off = !must_ask && claim.is_plain() && context.hand_off;
         // A direct grant has a short ttl, so it needs a renewal.
-        let may_be_granted = is_plain && lease.renew_every.is_some();
+        let may_be_granted = !must_ask && lease.renew_every.is_some();
         let request = QueueRequest {
             request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
             fences: if may_hand_off { calls.min(MAX_FENCES) } else { 1 },
@@ -368,7 +365,7 @@ impl<'a> AcquireCall<'a> {
             },
             position_ttl,
             arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
-            keeps_free_keys: self.contended.keeps_free_keys(now),
+            waits_for: self.contended.waits_for(self.keys),
             only_looks: false,
         };
         let to = match self.queue_key() {
@@ -446,13 +443,17 @@ impl<'a> AcquireCall<'a> {
     pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
         self.limits.record_refusal();
         self.contended.record(&refusal, timing.latency(), timing.replied);
-        // Stay in the same local queue while its key is held.
-        let queue_key = self.queue_key();
-        let on_queue_key = refusal
-            .holders
-            .iter()
-            .find(|holder| Some(holder.key_index) == queue_key);
-        let holder = on_queue_key.or(refusal.holders.first()).cloned();
+        if let Some((position, number)) = self.position.as_mut().zip(refusal.request_number) {
+            position.request.request_number = number;
+        }
+        // A call that waits for all keys stays in the same local queue while its key is held.
+        let (queue_key, waits_for) = (self.queue_key(), self.contended.waits_for(self.keys));
+        let awaited = match waits_for {
+            WaitsFor::Key(index) => Some(index),
+            WaitsFor::All | WaitsFor::Nothing => queue_key,
+        };
+        let on_awaited = refusal.holders.iter().find(|holder| Some(holder.key_index) == awaited);
+        let holder = on_awaited.or(refusal.holders.first()).cloned();
         let holder = holder.unwrap_or_else(|| StoredLock::unknown(None));
         let is_first = self.wait_behind(&holder, timing)?;
         if !is_first {
@@ -468,10 +469,14 @@ impl<'a> AcquireCall<'a> {
         if timing.replied >= self.limits.deadline {
             return self.wait_for_own_releases(holder, timing).await;
         }
-        // A call that does not listen for this key yet asks again at once, if it is first.
-        if self.position.is_some() && Some(holder.key_index) == queue_key {
-            let delay = self.poll_delay(&holder, timing.latency(), has_position);
-            self.next_request = timing.replied.plus(delay).min(self.contended.keeps_until());
+        // A call that does not wait in the right queues yet asks again at once, if it is first.
+        let position = self.position.as_ref().filter(|position| {
+            Some(holder.key_index) == queue_key && (!has_position || position.request.waits_for == waits_for)
+        });
+        if let Some(position) = position {
+            let coverage = has_position.then(|| position.subscription.coverage());
+            let delay = self.polls.delay(&holder, timing.latency(), coverage);
+            self.next_request = timing.replied.plus(delay).min(self.contended.reserves_until());
         }
         Ok(())
     }
@@ -503,26 +508,6 @@ impl<'a> AcquireCall<'a> {
             let _ended_or_slow = self.acquirer.background().timeout_at(limit, release.cancelled()).await;
         }
         Ok(())
-    }
-
-    fn poll_delay(&mut self, holder: &StoredLock, latency: Duration, has_position: bool) -> Duration {
-        let mut delay = self.polls.next();
-        if has_position {
-            // Poll less often. The server notifies this waiter anyway, and a poll in flight delays
-            // the reaction to a notification.
-            delay = delay
-                .max(self.options.backoff.1.min(latency * 4))
-                .min(MAX_POLL_INTERVAL);
-        }
-        // Poll again when the holder's ttl ends, plus 1 ms because servers round it down.
-        if let Some(left) = holder.remaining {
-            delay = delay.min(left + Duration::from_millis(1));
-        }
-        // Also poll when the warning about an open tie is due, because only a refusal logs it.
-        if let Some(left) = holder.tie.as_ref().and_then(|tie| tie.grace_left()) {
-            delay = delay.min(left);
-        }
-        delay
     }
 
     /// Schedules the next request after a failure, or returns the error.

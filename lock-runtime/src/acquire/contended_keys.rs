@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use crate::backend::Refusal;
+use crate::backend::{Refusal, WaitsFor};
 use crate::background::clock::BootInstant;
+use crate::holder::since_of;
+use crate::key::Keys;
 
-/// The first period for which a waiting call reserves a free key. Eight round trips are added.
+/// The first period for which a waiting call reserves free keys. Eight round trips are added.
 const FIRST_PERIOD: Duration = Duration::from_millis(400);
 
 /// The keys that have refused a call.
 ///
-/// The call's position reserves such a key even after it becomes free. That can deadlock: the
-/// holder of another key may need the reserved key in a nested call. So reservations end after a
-/// period. The periods grow, so that the call eventually gets all its keys.
+/// A position reserves its key even after that becomes free. This idles the key, and deadlocks if
+/// the holder of another key needs it in a nested call. So the call first waits only for the key
+/// that has been held longest. When its turn there has come, it waits for all keys, for one period.
+/// If a holder outlasts the period, the call again waits only for that key. The periods grow, so
+/// that the call eventually gets keys that are merely busy.
 #[derive(Default)]
 pub(super) struct ContendedKeys {
     /// Indices into the call's keys.
@@ -20,8 +24,17 @@ pub(super) struct ContendedKeys {
     /// The call's arrival time by the clock of the first server that refused it.
     pub(super) arrival: Option<u64>,
     period: Duration,
-    /// When the current period ends. `None` until one of `keys` is free.
-    period_end: Option<BootInstant>,
+    phase: Phase,
+}
+
+#[derive(Default, Clone, Copy)]
+enum Phase {
+    #[default]
+    NotRefused,
+    Behind(usize),
+    Reserving {
+        until: BootInstant,
+    },
 }
 
 impl ContendedKeys {
@@ -30,22 +43,34 @@ impl ContendedKeys {
         self.keys.extend(refusal.holders.iter().map(|holder| holder.key_index));
         self.keys.sort_unstable();
         self.keys.dedup();
-        if self.period_end.is_none() && self.keys.len() > refusal.holders.len() {
-            self.period = (self.period * 3 / 2).max(FIRST_PERIOD + latency * 8);
-            self.period_end = Some(now.plus(self.period));
+        match self.phase {
+            Phase::Behind(key) if refusal.holders.iter().any(|holder| holder.key_index == key) => {}
+            Phase::Behind(_) => {
+                self.period = (self.period * 3 / 2).max(FIRST_PERIOD + latency * 8);
+                let until = now.plus(self.period);
+                self.phase = Phase::Reserving { until };
+            }
+            Phase::Reserving { until } if now < until => {}
+            Phase::Reserving { .. } | Phase::NotRefused => {
+                let longest = refusal.holders.iter().min_by_key(|holder| since_of(&holder.value));
+                self.phase = longest.map_or(Phase::NotRefused, |holder| Phase::Behind(holder.key_index));
+            }
         }
     }
 
-    pub(super) fn keeps_until(&self) -> BootInstant {
-        self.period_end.unwrap_or(BootInstant::NEVER)
+    pub(super) fn waits_for(&self, keys: &Keys) -> WaitsFor {
+        match self.phase {
+            _ if !keys.are_several() => WaitsFor::All,
+            Phase::NotRefused => WaitsFor::Nothing,
+            Phase::Behind(key) => WaitsFor::Key(key),
+            Phase::Reserving { .. } => WaitsFor::All,
+        }
     }
 
-    /// Returns true if the call may keep its positions on free keys. Returns false at the end of
-    /// each period, and before the first refusal, when no period would limit the reservation.
-    pub(super) fn keeps_free_keys(&mut self, now: BootInstant) -> bool {
-        if self.period_end.take_if(|end| now >= *end).is_some() {
-            self.keys.clear();
+    pub(super) fn reserves_until(&self) -> BootInstant {
+        match self.phase {
+            Phase::Reserving { until } => until,
+            Phase::NotRefused | Phase::Behind(_) => BootInstant::NEVER,
         }
-        !self.keys.is_empty()
     }
 }

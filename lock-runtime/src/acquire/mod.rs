@@ -10,6 +10,7 @@ mod hand_off;
 #[cfg(feature = "once")]
 mod large_results;
 mod multi_key;
+mod polls;
 mod position;
 mod request;
 mod time_limits;

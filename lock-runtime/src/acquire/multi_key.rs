@@ -1,7 +1,6 @@
 //! Acquires several locks for one claim: all or none.
 //!
-//! A waiting call holds no lock. It keeps its queue position on every key that has refused it, so
-//! that later calls cannot starve it.
+//! A waiting call holds no lock. `contended_keys.rs` decides in which queues it has a position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, BackendError, BackendResult, Claim, Fences, QueueRequest, Refusal, Release,
+    WaitsFor,
 };
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
@@ -80,6 +80,16 @@ pub(super) async fn acquire(
         let mut keys = contended.iter().filter_map(|index| claim.keys.all().get(*index));
         keys.any(|key| step.keys.contain(key.name()))
     };
+    let send = async |step: &Claim, only_looks| {
+        let queue = request.queue.map(|queue| QueueRequest {
+            waits_for: within_step(queue.waits_for, claim, step),
+            only_looks,
+            ..queue
+        });
+        backend
+            .acquire(step, &AcquireRequest { queue, ..*request }, deadline.left())
+            .await
+    };
     let mut taken = Taken {
         leases,
         steps: Vec::new(),
@@ -91,19 +101,9 @@ pub(super) async fn acquire(
     match position {
         // First check that the contended keys are free, without locking them. Locking a key and
         // releasing it again would lose the call's position in that key's queue.
-        Some(queue) => {
-            let look = AcquireRequest {
-                queue: Some(QueueRequest {
-                    only_looks: true,
-                    ..queue
-                }),
-                ..*request
-            };
+        Some(_) => {
             taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
-            let looks = taken
-                .steps
-                .iter()
-                .map(|step| backend.acquire(step, &look, deadline.left()));
+            let looks = taken.steps.iter().map(|step| send(step, true));
             let replies = join_all(looks).await;
             let refusal = merge_refusals(claim, taken.steps.iter().cloned().zip(replies).collect())?;
             if !refusal.holders.is_empty() {
@@ -129,7 +129,7 @@ pub(super) async fn acquire(
         taken.steps = steps[..end].to_vec();
         let round = steps[replies.len()..end]
             .iter()
-            .map(|step| async { (step.clone(), backend.acquire(step, request, deadline.left()).await) });
+            .map(|step| async { (step.clone(), send(step, false).await) });
         collect_round(leases, round.collect(), &mut replies, ttl, started).await;
         if is_late || replies.iter().any(|(_, reply)| granted(reply).is_none()) {
             break;
@@ -161,6 +161,16 @@ pub(super) async fn acquire(
         ));
     }
     outcome
+}
+
+/// Translates an index into the keys of `claim` to one into the keys of `step`.
+fn within_step(waits_for: WaitsFor, claim: &Claim, step: &Claim) -> WaitsFor {
+    let WaitsFor::Key(index) = waits_for else {
+        return waits_for;
+    };
+    let is_awaited = |key| Some(key) == claim.keys.all().get(index);
+    let index = step.keys.all().iter().position(is_awaited);
+    index.map_or(WaitsFor::Nothing, WaitsFor::Key)
 }
 
 /// Adds the replies of a round to `replies`. If a reply is overdue, releases the granted steps and

@@ -53,7 +53,7 @@ pub(crate) use self::error::{
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::schedule_store::{NewRecord, Record, RecordKind, ScheduleStore};
-pub(crate) use self::subscription::{Notification, SubscribeTo, Subscription};
+pub(crate) use self::subscription::{Coverage, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -104,6 +104,8 @@ pub(crate) struct Refusal {
     pub(crate) holders: Vec<StoredLock>,
     /// The claim's arrival time on the server's clock, if other servers may need it.
     pub(crate) arrival: Option<u64>,
+    /// The request that a grant will name, if the server does not record every poll.
+    pub(crate) request_number: Option<u64>,
 }
 
 impl Acquired {
@@ -118,7 +120,7 @@ impl Acquired {
     pub(crate) fn refused(holder: StoredLock) -> Self {
         Self::Refused(Refusal {
             holders: vec![holder],
-            arrival: None,
+            ..Refusal::default()
         })
     }
 }
@@ -190,12 +192,21 @@ pub(crate) struct QueueRequest {
     /// The [`Refusal::arrival`] of an earlier reply. Sending it to every server makes them all sort
     /// the claim in the same way.
     pub(crate) arrival: Option<u64>,
-    /// Whether a refused multi-key claim stays in the wait queues of its keys that are free.
-    pub(crate) keeps_free_keys: bool,
+    pub(crate) waits_for: WaitsFor,
     /// If true, the request takes no lock and only updates the claim's positions in the wait
     /// queues. The reply is always a refusal. Only backends with several [steps](Backend::steps)
     /// use this.
     pub(crate) only_looks: bool,
+}
+
+/// The keys on which a refused claim wants a position. It gets one if the key refuses it, and keeps
+/// one that it has. It leaves the wait queues of its other keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WaitsFor {
+    All,
+    /// An index into the claim's keys.
+    Key(usize),
+    Nothing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

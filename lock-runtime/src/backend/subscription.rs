@@ -22,6 +22,23 @@ pub(crate) trait Subscription: Send {
     fn ready(&mut self) -> BoxFuture<'_, ()>;
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
+
+    fn coverage(&self) -> Coverage {
+        Coverage::ThisLibrary
+    }
+}
+
+/// Whose releases a subscription currently hears of. Only a poll finds the others.
+#[derive(Clone, Copy)]
+#[cfg_attr(
+    not(feature = "postgres"),
+    expect(dead_code, reason = "only PostgreSQL has the others")
+)]
+pub(crate) enum Coverage {
+    All,
+    /// Other clients of the server may release a lock without a notification.
+    ThisLibrary,
+    OwnProcess,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

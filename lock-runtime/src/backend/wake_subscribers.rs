@@ -10,11 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 use super::{BoxFuture, Notification, Subscription};
+use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Notifier {
     count: AtomicU64,
     changed: Notify,
+    /// A grant that the topic's only subscriber has not read yet.
+    pub(super) grant: Mutex<Option<Notification>>,
 }
 
 impl Notifier {
@@ -63,7 +66,7 @@ impl Subscription for NotifierSubscription {
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         Box::pin(async {
             self.changed().await;
-            Notification::Changed
+            self.topic.grant.lock().take().unwrap_or(Notification::Changed)
         })
     }
 }

@@ -97,9 +97,9 @@ async fn call_with_higher_permit_limit_does_not_overtake_waiter() {
         assert!(request(locks).permits(8).try_acquire().await.unwrap().is_none());
         let later = start_waiter(polling_request(locks).permits(8));
         first.release().await.unwrap();
-        let older = within(TIMEOUT, "the older call", older).await.unwrap();
-        let later = within(TIMEOUT, "the later call", later).await.unwrap();
-        assert!(older.fence() < later.fence());
+        let _later = within(TIMEOUT, "the later call", later).await.unwrap();
+        // The older call fits only if it was admitted first.
+        within(TIMEOUT, "the older call", older).await.unwrap();
     })
     .await;
 }

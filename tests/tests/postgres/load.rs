@@ -34,7 +34,7 @@ async fn uncontended_call_uses_fast_path_procedure() {
         };
         replace(
             "acquire(request jsonb, clock timestamptz) RETURNS jsonb",
-            "jsonb_build_array(jsonb_build_object('name', request->'names'->0, 'value', '', 'remaining_ms', 1))",
+            "jsonb_build_object('refusals', jsonb_build_array(jsonb_build_object('name', request->'names'->0, 'value', '', 'remaining_ms', 1)))",
         );
         replace(
             "release(request jsonb, clock timestamptz) RETURNS jsonb",
@@ -115,7 +115,7 @@ async fn batch_gives_same_replies_as_single_requests_without_table_scan() {
         let read = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint, current_setting('synchronous_commit') \
             FROM pg_class WHERE relnamespace = 'distributed_lock'::regnamespace";
         let read = client.query_one(read, &[]).await.unwrap();
-        let state = "SELECT concat(current_setting('distributed_lock.messages', true), \
+        let state = "SELECT concat(regexp_replace(current_setting('distributed_lock.messages', true), '[0-9]{16}', 'N'), \
             ARRAY(SELECT (name, token, mode, is_released) FROM distributed_lock.holder WHERE name LIKE 'lock:%' ORDER BY 1))";
         replies.push(client.query_one(state, &[]).await.unwrap().get(0));
         client.batch_execute("ROLLBACK").await.unwrap();
@@ -161,7 +161,8 @@ async fn waiter_sends_one_request_at_high_latency() {
     const CALLS: usize = 30;
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(100));
-    let locks = connect(&database.url_at(proxy.port())).await;
+    let builder = lock_runtime::LockManager::builder().url(database.url_at(proxy.port()));
+    let locks = builder.hand_off(false).connect().await.unwrap();
     let call = |_| {
         let request = locks.lock("a").wait(Duration::from_secs(60));
         request.run(async { tokio::time::sleep(Duration::from_millis(10)).await })

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::acquire::contended_keys::ContendedKeys;
-use crate::backend::BackendResult;
+use crate::backend::{BackendResult, OwnerToken, WaitsFor};
 use crate::background::clock::BootInstant;
+use crate::key::{Key, Keys};
 
 fn free(fence: u64) -> BackendResult<Acquired> {
     Ok(Acquired::granted(Fences::one(Fence::from(fence))))
@@ -221,23 +222,36 @@ async fn refusal_moves_later_waiters_to_queue_of_held_key() {
 #[test]
 fn waiter_reserves_free_keys_for_growing_periods() {
     let at = |millis: u64| BootInstant::from_nanos(millis * 1_000_000);
-    let refusal = |key_index| Refusal {
-        holders: vec![StoredLock {
-            key_index,
-            ..StoredLock::unknown(None)
-        }],
-        arrival: None,
+    let held_since = |(key_index, since): &(usize, u64)| StoredLock {
+        key_index: *key_index,
+        value: OwnerToken {
+            since: *since,
+            ..OwnerToken::for_test(1, "owner")
+        }
+        .text(),
+        ..StoredLock::unknown(None)
     };
-    let mut keys = ContendedKeys::default();
-    assert!(!keys.keeps_free_keys(at(0)));
+    let (both, mut keys) = (
+        Keys::from(vec![Key::from("a"), Key::from("b")]),
+        ContendedKeys::default(),
+    );
+    assert_eq!(keys.waits_for(&both), WaitsFor::Nothing);
+    let mut refuse = |holders: &[(usize, u64)], now| {
+        let refusal = Refusal {
+            holders: holders.iter().map(held_since).collect(),
+            ..Refusal::default()
+        };
+        keys.record(&refusal, ms(50), at(now));
+        (keys.waits_for(&both), keys.reserves_until())
+    };
+    let behind_b = (WaitsFor::Key(1), BootInstant::NEVER);
+    assert_eq!(refuse(&[(0, 9), (1, 8)], 0), behind_b);
     for (start, period) in [(0, 800), (1_000, 1_200), (3_000, 1_800)] {
-        keys.record(&refusal(0), ms(50), at(start));
-        assert_eq!(keys.keeps_until(), BootInstant::NEVER, "no key is free yet");
-        keys.record(&refusal(1), ms(50), at(start));
-        keys.record(&refusal(0), ms(50), at(start + 1));
-        assert_eq!(keys.keeps_until(), at(start + period));
-        assert!(keys.keeps_free_keys(at(start + period - 1)));
-        assert!(!keys.keeps_free_keys(at(start + period)));
+        assert_eq!(refuse(&[(0, 7), (1, 8)], start), behind_b);
+        let reserving = (WaitsFor::All, at(start + period));
+        assert_eq!(refuse(&[(0, 9)], start), reserving);
+        assert_eq!(refuse(&[(1, 8)], start + period - 1), reserving);
+        assert_eq!(refuse(&[(1, 8)], start + period), behind_b);
     }
 }
 

@@ -215,9 +215,13 @@ async fn release_adds_next_waiter_whose_request_will_follow_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_exclusive_waiter_requests_hand_off_tokens_and_direct_grant() {
+async fn only_exclusive_waiter_requests_hand_off_tokens_and_only_renewing_one_direct_grant() {
     let usual = waiting(ms(600));
-    for (options, fences, grant_ttl) in [(usual, 3, 2_500), (usual.never_renew(), 3, 0), (usual.shared(), 1, 0)] {
+    for (options, fences, grant_ttl) in [
+        (usual, 3, 2_500),
+        (usual.never_renew(), 3, 0),
+        (usual.shared(), 1, 2_500),
+    ] {
         let (backend, manager) = refusing(ms(10)).manager();
         active_leases(&manager).background.latency.record(ms(600));
         join_all((0..3).map(|_| acquire(&manager, &options))).await;

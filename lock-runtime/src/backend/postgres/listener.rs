@@ -21,7 +21,7 @@ pub(super) async fn run(connector: Arc<Connector>) {
     loop {
         let Some(mut connection) = connect(&connector).await else {
             tracing::info!(
-                "PostgreSQL is behind a pooler, so waiting calls poll for the lock every 500 ms; to avoid polling, set \
+                "PostgreSQL is behind a pooler, so waiting calls poll for the lock; to avoid polling, set \
                  `notifications_url` to a URL that bypasses the pooler"
             );
             return;
@@ -54,7 +54,7 @@ async fn connect(connector: &Connector) -> Option<Connection> {
             Err(failure) if std::mem::take(&mut must_warn) => {
                 tracing::warn!(
                     reason = failure.reason,
-                    "could not connect to `notifications_url`, so waiting calls poll for the lock every 500 ms"
+                    "could not connect to `notifications_url`, so waiting calls poll for the lock"
                 );
             }
             Err(_) => {}

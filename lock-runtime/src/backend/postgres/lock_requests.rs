@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::json::millis;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, Refusal, Successor,
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, Refusal, Successor, WaitsFor,
 };
 use crate::holder::{HeldLock, OpenTie, StoredLock, WaitingProcess};
 use crate::key::Key;
@@ -83,14 +83,28 @@ pub(super) struct Acquire<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fences: Option<u64>,
     #[serde(flatten)]
-    position: Option<Position>,
+    position: Option<Position<'a>>,
 }
 
 #[derive(Serialize)]
-struct Position {
+struct Position<'a> {
     calls: u64,
     position_ms: u64,
-    keeps_free_keys: bool,
+    request_number: u64,
+    /// The locks in whose queues the claim waits, or `None` for all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waits_for: Option<Vec<&'a str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    grant_terms: Option<GrantTerms>,
+}
+
+/// How a release grants the lock to a waiter.
+#[derive(Serialize)]
+struct GrantTerms {
+    ttl_ms: u64,
+    /// How long the lock is held before its first renewal.
+    grant_ms: u64,
+    fences: u64,
 }
 
 impl<'a> Acquire<'a> {
@@ -105,6 +119,21 @@ impl<'a> Acquire<'a> {
             LockMode::Shared => ("shared", u32::MAX),
             LockMode::Permits(permits) => ("permits", permits),
         };
+        let position = request.queue.map(|queue| Position {
+            calls: queue.calls,
+            position_ms: millis(queue.position_ttl),
+            request_number: queue.request_number,
+            waits_for: match queue.waits_for {
+                WaitsFor::All => None,
+                WaitsFor::Key(index) => Some(names.get(index).copied().into_iter().collect()),
+                WaitsFor::Nothing => Some(Vec::new()),
+            },
+            grant_terms: (!queue.grant_ttl.is_zero()).then(|| GrantTerms {
+                ttl_ms: millis(request.ttl),
+                grant_ms: millis(queue.grant_ttl),
+                fences: queue.fences,
+            }),
+        });
         Self {
             names,
             token: value.token,
@@ -115,11 +144,7 @@ impl<'a> Acquire<'a> {
             waited_ms: (request.queue.is_some() || !request.waited.is_zero()).then(|| millis(request.waited)),
             max_result_len: request.max_result_len,
             fences: Some(request.fences()).filter(|count| *count > 1),
-            position: request.queue.map(|queue| Position {
-                calls: queue.calls,
-                position_ms: millis(queue.position_ttl),
-                keeps_free_keys: queue.keeps_free_keys,
-            }),
+            position,
         }
     }
 
@@ -130,7 +155,9 @@ impl<'a> Acquire<'a> {
             position: Some(Position {
                 calls: successor.calls,
                 position_ms: millis(POSITION_TTL),
-                keeps_free_keys: true,
+                request_number: 0,
+                waits_for: None,
+                grant_terms: None,
             }),
             ..Self::for_value(vec![name], &successor.value, &AcquireRequest::new(Duration::ZERO))
         }
@@ -184,7 +211,10 @@ pub(super) enum AcquireReply {
         /// VACUUM from removing dead rows.
         old_snapshot: Option<u64>,
     },
-    Refused(Vec<Lock>),
+    Refused {
+        refusals: Vec<Lock>,
+        request_number: Option<u64>,
+    },
     Cached {
         #[serde(rename = "cached")]
         _cached: bool,
@@ -203,15 +233,21 @@ impl AcquireReply {
                 let fences = Fences { first, count };
                 Some(Acquired::Granted { fences, free_permits })
             }
-            Self::Refused(locks) => {
+            Self::Refused {
+                refusals,
+                request_number,
+            } => {
                 let holder = |lock: Lock| {
                     Some(StoredLock {
                         key_index: claim.keys.all().iter().position(|key| key.name() == lock.name)?,
                         ..HeldLock::from(lock).lock
                     })
                 };
-                let holders = locks.into_iter().map(holder).collect::<Option<_>>()?;
-                Some(Acquired::Refused(Refusal { holders, arrival: None }))
+                Some(Acquired::Refused(Refusal {
+                    holders: refusals.into_iter().map(holder).collect::<Option<_>>()?,
+                    arrival: None,
+                    request_number,
+                }))
             }
             Self::Cached { result, .. } => Some(Acquired::Cached(result.map(Into::into))),
         }

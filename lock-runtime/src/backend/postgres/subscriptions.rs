@@ -10,11 +10,13 @@ use serde_json::Value;
 
 use super::json;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
-use crate::backend::{BoxFuture, Notification, SubscribeTo, Subscription};
+use crate::backend::{BoxFuture, Coverage, Notification, SubscribeTo, Subscription};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::sync::Mutex;
 
+/// The prefix of the topic for one claim in a wait queue.
+const WAITER: &str = "waiter ";
 /// How often workers poll. Polling is needed because a job that is enqueued in a user's transaction
 /// sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +36,10 @@ impl Subscriptions {
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
             SubscribeTo::Grant(claim) => {
-                return Box::new(self.topic(format!("waiter {}", claim.value.token)).subscribe());
+                return Box::new(WaiterSubscription {
+                    messages: self.topic(format!("{WAITER}{}", claim.value.token)).subscribe(),
+                    topics: Arc::clone(self),
+                });
             }
             SubscribeTo::Release(name) => format!("lock {name}"),
             #[cfg(feature = "queue")]
@@ -71,16 +76,19 @@ impl Subscriptions {
         })
     }
 
-    /// Handles a message of the form `[topic, change]` by waking the topic's subscribers. `change`
-    /// is set if an operator changed queued jobs, and is then logged.
+    /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
+    /// note is a grant. Any other note says how an operator changed queued jobs.
     pub(super) fn deliver(&self, message: Value) {
-        let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
-        if let Some(topic) = self.find(&name) {
-            if let Some(change) = change {
-                tracing::info!(%change, "an operator changed queued jobs");
-            }
-            topic.notify();
+        let (name, note): (String, Option<String>) = json::decode(message).unwrap_or_default();
+        let Some(topic) = self.find(&name) else {
+            return;
+        };
+        match note {
+            Some(grant) if name.starts_with(WAITER) => *topic.grant.lock() = parse_grant(&grant),
+            Some(change) => tracing::info!(%change, "an operator changed queued jobs"),
+            None => {}
         }
+        topic.notify();
     }
 
     pub(super) fn is_listening(&self) -> bool {
@@ -93,6 +101,38 @@ impl Subscriptions {
         self.is_listening.store(is_listening, Ordering::Release);
         let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
         topics.iter().for_each(|topic| topic.notify());
+    }
+}
+
+/// Parses a fencing token and a request number.
+fn parse_grant(note: &str) -> Option<Notification> {
+    let (fence, request_number) = note.split_once(' ')?;
+    Some(Notification::Granted {
+        fence: fence.parse::<u64>().ok()?.into(),
+        request_number: request_number.parse().ok()?,
+    })
+}
+
+struct WaiterSubscription {
+    messages: NotifierSubscription,
+    topics: Arc<Subscriptions>,
+}
+
+impl Subscription for WaiterSubscription {
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        self.messages.ready()
+    }
+
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        self.messages.notified()
+    }
+
+    fn coverage(&self) -> Coverage {
+        if self.topics.is_listening() {
+            Coverage::All
+        } else {
+            Coverage::OwnProcess
+        }
     }
 }
 

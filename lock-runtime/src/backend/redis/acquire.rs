@@ -16,7 +16,7 @@ use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::redis::client::error::is_forbidden;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, BackendError, BackendErrorKind, BackendResult, Claim, Fences, Refusal,
-    Release, StoredLock,
+    Release, StoredLock, WaitsFor,
 };
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
@@ -194,8 +194,13 @@ impl RedisBackend {
         // script cannot wait for replicas.
         let grants = !queue.grant_ttl.is_zero() && self.0.min_replicas == 0;
         let arrival = queue.arrival.map(|arrival| arrival.to_string()).unwrap_or_default();
+        let only_key = match queue.waits_for {
+            WaitsFor::All => String::new(),
+            WaitsFor::Key(index) => (index + 1).to_string(),
+            WaitsFor::Nothing => "0".to_owned(),
+        };
         script
-            .arg((arrival, queue.keeps_free_keys, queue.only_looks))
+            .arg((arrival, only_key, queue.only_looks))
             .arg((
                 millis(queue.position_ttl),
                 millis(queue.grant_ttl),

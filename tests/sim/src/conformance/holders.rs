@@ -72,14 +72,14 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     let waited = format!("{waited}000");
     let mut arguments = vec![claim, ttl, "1", &waited, "0"];
     if valid_for != "0" {
-        arguments.extend(["", "1", "0", valid_for, "0", "0", "2", number, "a:granted:1"]);
+        arguments.extend(["", "", "0", valid_for, "0", "0", "2", number, "a:granted:1"]);
     }
     eval("acquire", keys, &arguments)
 }
 
 /// An exclusive request. If it has to wait, a release grants it the lock for 4 s.
 fn acquire_exclusive(token: &str) -> Step {
-    let position = ["", "1", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
+    let position = ["", "", "0", "9000", "4000", "1", "2", "1", "a:granted:1"];
     eval(
         "acquire",
         &KEYS,

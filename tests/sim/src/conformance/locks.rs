@@ -207,7 +207,7 @@ pub(super) fn results() -> Vec<Case> {
     };
     vec![
         Case::new(
-            "only the holder can cache a result, which releases the lock",
+            "any claim can cache the first result, but releases only its own lock",
             [
                 remember("me", "1", "5000"),
                 send("SET lock:a you PX 5000"),

@@ -9,7 +9,7 @@ fn acquire(claim: &str) -> Step {
 }
 
 fn acquire_with(claim: &str, fences: &str, valid_for: &str) -> Step {
-    let position = ["", "1", "0", valid_for, "4000", fences, "2", "1", "a:granted:1"];
+    let position = ["", "", "0", valid_for, "4000", fences, "2", "1", "a:granted:1"];
     eval(
         "acquire",
         &KEYS,

@@ -6,9 +6,7 @@
 use std::ops::Range;
 
 use super::Observer;
-use crate::server::layout::{
-    FENCE_COUNTER, identity, is_claim, is_lock, is_shared, is_wait_queue, lock_of_holders, mentions,
-};
+use crate::server::layout::{FENCE_COUNTER, identity, is_claim, is_lock, is_wait_queue, lock_of_holders, mentions};
 use crate::server::resp::Reply;
 use crate::server::{Execution, Holder, StreamId, Write};
 
@@ -60,10 +58,10 @@ impl Observer {
         }
     }
 
-    /// Records exclusive single-key waiters, because a release can grant them the lock directly.
+    /// Records single-key waiters, because a release can grant them the lock directly.
     fn note_waiters(&mut self, execution: &Execution) {
         for claim in execution.claims() {
-            if execution.has_stored(claim, is_wait_queue) && !is_shared(claim) && execution.locks().count() == 1 {
+            if execution.has_stored(claim, is_wait_queue) && execution.locks().count() == 1 {
                 self.waits(identity(claim), execution.at);
             }
         }

@@ -180,17 +180,43 @@ BEGIN
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
 
--- Notifies the first waiter, and the following waiters that could hold the lock at the same time.
-CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text)
+-- Grants the lock to each waiter at the front that fits. From the first waiter that must ask for
+-- itself, only notifies those that could hold the lock together.
+CREATE OR REPLACE FUNCTION distributed_lock.settle(lock_name text)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   waiting record;
   first_mode text;
   taken bigint := (SELECT count(*) FROM holders(lock_name));
+  -- Only the releasing client would learn that the commit gave up waiting for its standby.
+  may_grant boolean := current_setting('synchronous_standby_names') = '';
+  new_fence bigint;
 BEGIN
-  FOR waiting IN SELECT token, mode, max_holders FROM waiters(lock_name) ORDER BY since, token LOOP
+  FOR waiting IN
+    SELECT * FROM waiters(lock_name) WHERE (until > clock_timestamp()) IS NOT FALSE
+    ORDER BY since, token
+  LOOP
     EXIT WHEN waiting.mode <> first_mode OR (first_mode IS NOT NULL AND taken >= waiting.max_holders);
-    PERFORM notify('waiter ' || waiting.token);
+    may_grant := may_grant AND waiting.grant_terms IS NOT NULL AND taken < waiting.max_holders;
+    -- The row of a tied transaction counts as a holder, so nothing is granted past it.
+    IF may_grant AND taken > 0 THEN
+      may_grant := NOT EXISTS (SELECT FROM holders(lock_name)
+        WHERE mode <> waiting.mode OR token = waiting.token);
+    END IF;
+    IF may_grant THEN
+      new_fence := next_fences(horizon_of(lock_name), (waiting.grant_terms->'fences')::bigint);
+      DELETE FROM waiter WHERE name = lock_name AND token = waiting.token;
+      -- The value's timestamp is as old as the waiter's row, so replace it.
+      INSERT INTO holder VALUES (lock_name, waiting.token,
+        rtrim(concat_ws(chr(9), split_part(waiting.value, chr(9), 1),
+          split_part(waiting.value, chr(9), 2), epoch_us(clock_timestamp()) / 1000,
+          split_part(waiting.value, chr(9), 4)), chr(9)),
+        waiting.mode, new_fence, (waiting.grant_terms->'ttl_ms')::bigint, false,
+        clock_timestamp() + from_ms((waiting.grant_terms->'grant_ms')::bigint));
+      PERFORM set_config('distributed_lock.has_granted', 'on', true);
+    END IF;
+    PERFORM notify('waiter ' || waiting.token,
+      CASE WHEN may_grant THEN concat(new_fence, ' ', waiting.request_number) END);
     first_mode := waiting.mode;
     taken := taken + 1;
   END LOOP;
@@ -261,24 +287,27 @@ RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
 -- Adds the claim to a lock's wait queue. If the claim is already there, updates its row but keeps
--- its position. `WHERE NOT EXISTS` skips that update if nothing has changed except the timestamp in
--- `value`.
+-- its position. `WHERE NOT EXISTS` skips that update if nothing has changed except the request's
+-- number and the timestamp in `value`.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, ttl, number)
+  INSERT INTO waiter
   SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode',
-    (request->'max_holders')::bigint,
-    (request->'calls')::bigint, arrival, deadline, from_ms((request->'position_ms')::bigint),
-    greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
+    (request->'max_holders')::bigint, (request->'calls')::bigint, arrival, deadline,
+    greatest(epoch_us(clock_timestamp()), horizon_of(lock_name)),
+    from_ms((request->'position_ms')::bigint), request->'grant_terms',
+    (request->'request_number')::bigint
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
       AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
       AND ttl = from_ms((request->'position_ms')::bigint)
+      AND grant_terms IS NOT DISTINCT FROM request->'grant_terms'
       AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2))
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
-    ttl = excluded.ttl, value = excluded.value;
+    ttl = excluded.ttl, value = excluded.value, grant_terms = excluded.grant_terms,
+    request_number = excluded.request_number;
 END $$;
 
 -- Returns true if the search for holders and waiters that began at `started` took ten times the
@@ -316,7 +345,8 @@ END $$;
 -- Grants all of the claim's locks, or none. Returns:
 -- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a
 --   session that blocks VACUUM, if any)
--- - for a refusal: an array that says, for each lock that refuses, who blocks it and for how long
+-- - for a refusal: `refusals`, which says for each lock that refuses who blocks it and for how
+--   long, and the `request_number` that a grant will name
 -- - for a cached result: `cached`, and `result` unless it is longer than `max_result_len`
 -- - if another application has locked a row that the request needs: `is_blocked`
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
@@ -375,14 +405,14 @@ BEGIN
   IF cached IS NOT NULL OR (refusals <> '[]' AND request ? 'calls') THEN
     FOREACH lock_name IN ARRAY coalesce(used, '{}') LOOP
       refusal := (SELECT r FROM jsonb_array_elements(refusals) r WHERE r->>'name' = lock_name);
-      IF cached IS NULL AND (refusal IS NOT NULL OR ((request->'keeps_free_keys')::boolean
-        AND EXISTS (SELECT FROM waiter WHERE name = lock_name AND token = own)))
+      IF cached IS NULL AND (request->'waits_for' ? lock_name) IS NOT FALSE AND (refusal IS NOT NULL
+        OR EXISTS (SELECT FROM waiter WHERE name = lock_name AND token = own))
       THEN
         PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' IS DISTINCT FROM 'true'
           THEN clock + from_ms((request->'position_ms')::bigint) END);
       ELSE
         DELETE FROM waiter WHERE name = lock_name AND token = own;
-        PERFORM notify_waiters(lock_name) WHERE FOUND;
+        PERFORM settle(lock_name) WHERE FOUND;
       END IF;
     END LOOP;
   END IF;
@@ -390,7 +420,8 @@ BEGIN
     RETURN jsonb_build_object('cached', true, 'result',
       CASE WHEN octet_length(cached) <= (request->'max_result_len')::numeric THEN cached END);
   ELSIF refusals <> '[]' THEN
-    RETURN refusals;
+    RETURN jsonb_build_object('refusals', refusals, 'request_number',
+      (SELECT request_number FROM waiter WHERE name = names->>0 AND token = own));
   ELSIF used IS NOT NULL THEN
     WITH gone AS (DELETE FROM waiter WHERE name = ANY (used) AND token = own RETURNING name)
     SELECT array_agg(name) INTO left_queues FROM gone;
@@ -408,9 +439,9 @@ BEGIN
       reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
-    -- Wake the waiters that allow more permits than this claim. They may have been refused only
+    -- Admit the waiters that allow more permits than this claim. They may have been refused only
     -- because this claim was ahead of them.
-    PERFORM notify_waiters(each_name) FROM unnest(left_queues) each_name
+    PERFORM settle(each_name) FROM unnest(left_queues) each_name
     WHERE EXISTS (SELECT FROM waiters(each_name) WHERE max_holders > (request->'max_holders')::bigint);
   END IF;
   -- `slow` lists the locks whose search was slow, probably because it had to skip many deleted
@@ -483,7 +514,7 @@ BEGIN
       -- Wake all waiters, so that they read the result now instead of one after the other.
       PERFORM notify('waiter ' || token) FROM waiters(lock_name);
     ELSE
-      PERFORM notify_waiters(lock_name);
+      PERFORM settle(lock_name);
     END IF;
   END IF;
   IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
@@ -533,7 +564,7 @@ BEGIN
   PERFORM delete_expired(lock_name, clock);
   DELETE FROM waiter WHERE name = lock_name AND token = own;
   IF FOUND THEN
-    PERFORM notify_waiters(lock_name);
+    PERFORM settle(lock_name);
   END IF;
   RETURN to_jsonb(loss(lock_name, clock));
 END $$;

@@ -325,8 +325,9 @@ BEGIN
     END CASE;
     replies[i] := reply;
   END LOOP;
-  ignored :=
-    CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
+  -- A grant to a waiter must be on disk before its message is sent.
+  ignored := CASE WHEN must_flush OR current_setting('distributed_lock.has_granted', true) = 'on'
+    THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
   RETURN to_jsonb(replies);
 END $$;
 

@@ -59,6 +59,11 @@ BEGIN
       until timestamptz,
       number bigint NOT NULL,
       ttl interval NOT NULL,
+      -- How a release grants the lock to this waiter: {ttl_ms, grant_ms, fences}. If it is NULL, a
+      -- release only tells the waiter to ask.
+      grant_terms jsonb,
+      -- The request that wrote this row. A grant names it, so that the waiter can tell a stale one.
+      request_number bigint,
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);

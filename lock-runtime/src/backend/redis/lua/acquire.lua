@@ -9,7 +9,7 @@
 local claim = claim_of(ARGV[1])
 local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
 -- These arguments are passed only if the claim joins the wait queue. See `QueueRequest`.
-local arrival, keeps_free_keys, only_looks = tonumber(ARGV[6]), ARGV[7] == '1', ARGV[8] == '1'
+local arrival, only_key, only_looks = tonumber(ARGV[6]), tonumber(ARGV[7]), ARGV[8] == '1'
 local waiter = ARGV[9] and {unpack(ARGV, 9)}
 local count = math.floor((#KEYS - 1) / 3)
 local stream, result_key = unpack(KEYS, 3 * count + 1)
@@ -21,6 +21,9 @@ for i = 1, count do
     return lock.error
   end
   local own = entry_of(lock, claim)
+  if waiter and not own then
+    adopt_grant(lock, claim)
+  end
   locks[i], arrival = lock, arrival or own and own.since
 end
 claim.since = arrival or (waiter or waited_us ~= '0') and select(2, now()) - waited_us or math.huge
@@ -58,9 +61,9 @@ for index, lock in ipairs(locks) do
 end
 
 if refusal[3] or only_looks then
-  for _, lock in ipairs(locks) do
+  for index, lock in ipairs(locks) do
     local has_left = false
-    if waiter and (lock.refuses or keeps_free_keys and entry_of(lock, claim)) then
+    if waiter and (only_key or index) == index and (lock.refuses or entry_of(lock, claim)) then
       refusal[1] = join(lock, claim, waiter) and refusal[1] or 'unqueued'
       mark(lock.name, lock.value)
     else
@@ -70,7 +73,7 @@ if refusal[3] or only_looks then
     if has_left or lock.entries[1] and not lock.value and not lock.is_reserved then
       settle(lock)
     elseif lock.is_reserved and select(2, entry_of(lock, claim)) == 1 then
-      pass_on(lock)
+      reserve(lock)
     end
   end
   return refusal
@@ -87,26 +90,10 @@ if refused then
 end
 local free_permits = tonumber(claim.mode) or 0
 for _, lock in ipairs(locks) do
-  -- The first holder of a shared lock always writes a new value. Otherwise a release that is still
-  -- running in steps (migrating_holders.rs) could match the old value and delete the lock.
-  local is_first = lock.count == 0
-  -- Write the holder set first, so that a user without permission for it takes no lock.
-  if claim.mode then
-    if is_first then
-      redis.call('DEL', lock.holders)
-    end
-    lock.count = lock.count + redis.call('ZADD', lock.holders, now() + ttl_ms, claim.value)
-    redis.call('PEXPIRE', lock.holders, ttl_ms)
-    free_permits = math.max(math.min(free_permits, (tonumber(claim.mode) or 0) - lock.count), 0)
-  end
-  if is_first then
-    redis.call('SET', lock.name, claim.value, 'PX', ttl_ms)
-  else
-    end_with_last(lock.name, lock.holders, (now()))
-  end
-  lock.value, lock.mode = claim.value, claim.mode
+  take(lock, claim, ttl_ms)
   if leave(lock, claim) then
-    notify_front(lock)
+    settle(lock)
   end
+  free_permits = math.max(math.min(free_permits, (tonumber(claim.mode) or 0) - lock.count), 0)
 end
 return {'granted', fence, free_permits}

@@ -15,7 +15,9 @@ local stay_ms, channel, kind = tonumber(ARGV[2]), ARGV[3], ARGV[4]
 local GAP_MS, GAP_PERIOD_MS = 110, 1600
 
 claim.mode = kind ~= 'force' and claim.mode
-local has_left, holds = leave(lock, claim), is_holder(lock, claim)
+local has_left = leave(lock, claim)
+adopt_grant(lock, claim)
+local holds = is_holder(lock, claim)
 if lock.error then
   return lock.error
 end

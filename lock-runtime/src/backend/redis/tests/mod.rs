@@ -31,7 +31,7 @@ const REQUEST: QueueRequest = QueueRequest {
     grant_ttl: LONG,
     position_ttl: LONG,
     arrival: None,
-    keeps_free_keys: true,
+    waits_for: crate::backend::WaitsFor::All,
     only_looks: false,
     fences: 1,
     calls: 1,

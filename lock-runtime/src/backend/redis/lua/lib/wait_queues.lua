@@ -160,42 +160,70 @@ local function notify(entry, fence)
   end
 end
 
--- Tells the entries at the front that they can get the lock now.
-local function notify_front(lock)
-  for _, entry in ipairs(lock.entries) do
-    if not fits(lock, entry) then
-      return
+-- Makes the claim a holder.
+local function take(lock, claim, ttl_ms)
+  -- The first holder of a shared lock always writes a new value. Otherwise a release that is still
+  -- running in steps (migrating_holders.rs) could match the old value and delete the lock.
+  local is_first = lock.count == 0
+  -- Write the holder set first, so that a user without permission for it takes no lock.
+  if claim.mode then
+    if is_first then
+      redis.call('DEL', lock.holders)
     end
-    notify(entry)
+    lock.count = lock.count + redis.call('ZADD', lock.holders, now() + ttl_ms, claim.value)
+    redis.call('PEXPIRE', lock.holders, ttl_ms)
+  end
+  if is_first then
+    redis.call('SET', lock.name, claim.value, 'PX', ttl_ms)
+  else
+    end_with_last(lock.name, lock.holders, (now()))
+  end
+  lock.value, lock.mode = claim.value, claim.mode
+end
+
+-- Finds a grant that the claim has not heard of yet. The holder set has it under the value of an
+-- earlier request, whose timestamp differs.
+local function adopt_grant(lock, claim)
+  if not claim.mode or not lock.mode or is_holder(lock, claim) then
+    return
+  end
+  local holders = redis.call('ZRANGE', lock.holders, '0', '-1', 'WITHSCORES')
+  for i = 1, #holders, 2 do
+    if string.sub(holders[i], 1, #claim.token) == claim.token then
+      redis.call('ZREM', lock.holders, holders[i])
+      redis.call('ZADD', lock.holders, holders[i + 1], claim.value)
+      end_with_last(lock.name, lock.holders, (now()))
+    end
   end
 end
 
--- Grants a free lock to its first waiter, or reserves it for that waiter if it cannot be granted
--- directly. Returns false if the lock stays free.
-local function pass_on(lock)
-  -- Run DEL first: a server that is out of memory accepts other writes only after a script's first
-  -- write.
-  redis.call('DEL', lock.name)
+-- Keeps a free lock for its first waiter. Returns false if there is none.
+local function reserve(lock)
   local first = lock.entries[1]
   if not first or first.value == GAP then
     return false
   end
-  local fence = first.fences ~= '0' and draw_fences(lock.stream, first.fences)
-  if fence and not has_failed(redis.pcall('SET', lock.name, first.value, 'PX', first.grant_ms)) then
-    leave(lock, first)
-    lock.value, lock.mode = first.value, nil
-    notify(first, fence)
-  else
-    redis.pcall('SET', lock.name, first.value .. RESERVED, 'PX', first.valid_until - now())
-  end
+  redis.pcall('SET', lock.name, first.value .. RESERVED, 'PX', first.valid_until - now())
   return true
 end
 
--- Passes a free lock on, and notifies the waiters that can have it. Call this after a holder or a
--- waiter has left. Returns true if the lock was passed on.
+-- Grants the lock to each entry at the front that fits, or tells it to ask. Call this after a
+-- holder or a waiter has left. Returns true if a free lock was granted or reserved.
 local function settle(lock)
-  local is_passed_on = not lock.value and pass_on(lock)
-  notify_front(lock)
-  return is_passed_on
+  local was_free = not lock.value
+  -- Run DEL first: a server that is out of memory accepts other writes only after a script's first
+  -- write.
+  if was_free then
+    redis.call('DEL', lock.name)
+  end
+  for _, entry in ipairs({unpack(lock.entries)}) do
+    if not fits(lock, entry) then
+      break
+    end
+    local fence = entry.fences ~= '0' and draw_fences(lock.stream, entry.fences)
+    local is_granted = fence and pcall(take, lock, entry, entry.grant_ms) and leave(lock, entry)
+    notify(entry, is_granted and fence)
+  end
+  return was_free and (lock.value or reserve(lock))
 end
 
