@@ -125,6 +125,7 @@ pub struct CallOptions {
     pub(crate) on_lost: OnLost,
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait: Option<Duration>,
+    waited_before: Duration,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) renew: Renew,
     pub(crate) max_hold: Option<Duration>,
@@ -150,6 +151,7 @@ impl CallOptions {
             on_lost: OnLost::Abort,
             ttl: None,
             wait: None,
+            waited_before: Duration::ZERO,
             backoff: DEFAULT_BACKOFF,
             renew: Renew::Third,
             max_hold: None,
@@ -211,6 +213,13 @@ impl CallOptions {
         self.stopped_by = StoppedBy::Library;
         self.on_conflict = OnConflict::Retry;
         self.wait(wait)
+    }
+
+    /// Lets a job keep its place among the waiters from one try to the next.
+    #[cfg(feature = "queue")]
+    pub(crate) const fn waited_before(mut self, time: Duration) -> Self {
+        self.waited_before = time;
+        self
     }
 
     /// Waits without a limit, for the lock and for an unavailable backend.
@@ -333,6 +342,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) site: CallSite,
     pub(crate) lease: LeaseOptions,
     pub(crate) wait: WaitLimits,
+    /// The call is queued as if it had begun this much earlier.
+    pub(crate) waited_before: Duration,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
     pub(crate) caller: Caller,
@@ -475,6 +486,7 @@ impl ResolvedOptions {
                     && options.stopped_by == StoppedBy::Caller,
             },
             wait,
+            waited_before: options.waited_before,
             backoff: options.backoff,
             mode,
             caller: Caller::Outside,

@@ -170,7 +170,7 @@ impl<'a> AcquireCall<'a> {
             }
             if let Some(last_reply) = status.last_reply {
                 if now >= self.limits.deadline {
-                    // Without a recent refusal, the call makes a last attempt.
+                    // Without a recent conflict, the call makes a last attempt.
                     return self.recent_conflict(last_reply).map_or(Ok(None), Err);
                 }
                 due = due.min(self.limits.deadline);
@@ -206,7 +206,7 @@ impl<'a> AcquireCall<'a> {
     /// Returns when a waiter that polls sends its next request.
     fn next_poll(&self, last_reply: Option<&LastReply>) -> BootInstant {
         match last_reply {
-            Some(LastReply::Granted { quiet_until }) => self.next_request.max(*quiet_until),
+            Some(LastReply::Granted { quiet_until, .. }) => self.next_request.max(*quiet_until),
             _ => self.next_request,
         }
     }
@@ -220,7 +220,7 @@ impl<'a> AcquireCall<'a> {
         // longer timeout, or be cancelled. So send a request if the next reply is overdue.
         let heard = match last_reply {
             Some(LastReply::Refused(_, timing)) => timing.replied,
-            Some(LastReply::Granted { quiet_until }) => *quiet_until,
+            Some(LastReply::Granted { quiet_until, .. }) => *quiet_until,
             _ => self.limits.started,
         };
         let poll_interval = if self.acquirer.queues.has_positions {
@@ -262,10 +262,20 @@ impl<'a> AcquireCall<'a> {
             .map(Box::new)
     }
 
-    /// Returns a conflict if the queue was refused recently, while this call was waiting.
+    /// Returns a conflict if another call held the lock recently, while this call was waiting.
     fn recent_conflict(&self, last_reply: LastReply) -> Option<LockError> {
-        let LastReply::Refused(holder, timing) = last_reply else {
-            return None;
+        let (holder, timing) = match last_reply {
+            LastReply::Refused(holder, timing) => (holder, timing),
+            LastReply::Granted {
+                holder, at, deadline, ..
+            } => {
+                let holder = StoredLock {
+                    value: holder.text(),
+                    ..StoredLock::unknown(Some(deadline.since(at)))
+                };
+                (holder, Timing { sent: at, replied: at })
+            }
+            LastReply::None | LastReply::Failing { .. } => return None,
         };
         let age = self.now().since(timing.replied);
         if timing.sent < self.limits.started || age > MAX_REFUSAL_AGE {
@@ -333,7 +343,7 @@ impl<'a> AcquireCall<'a> {
             Some(Start::Send(Outgoing {
                 claim: waiter.claim.begin_request(is_contended),
                 waited: if is_contended {
-                    now.since(waiter.arrived)
+                    waiter.waited(now)
                 } else {
                     Duration::ZERO
                 },
@@ -414,10 +424,15 @@ impl<'a> AcquireCall<'a> {
             self.retry_or_return(next, self.late_grant())?;
             return Ok(None);
         }
-        let quiet_until = grant.quiet_until();
+        let granted = LastReply::Granted {
+            holder: grant.lease.claim.value.clone(),
+            at: now,
+            deadline: grant.lease.deadline,
+            quiet_until: grant.quiet_until(),
+        };
         // The waiter makes a shutdown wait, so keep it until the lease does that.
         let _waiter = self.with(|queues| {
-            queues.record(self.id, LastReply::Granted { quiet_until }, grant.room);
+            queues.record(self.id, granted, grant.room);
             queues.remove(self.id)
         })?;
         let mut lease = grant.lease;
@@ -565,7 +580,7 @@ impl<'a> AcquireCall<'a> {
     }
 
     fn leave(&self) {
-        if let Some(waiter) = self.acquirer.queues.with(|queues| queues.remove(self.id)) {
+        if let Some(waiter) = self.acquirer.queues.with(|queues| queues.give_up(self.id)) {
             self.acquirer.give_up(&waiter);
         }
     }
@@ -577,7 +592,7 @@ impl<'a> AcquireCall<'a> {
 
     /// Returns the index of the key in whose queue the call waits.
     fn queue_key(&self) -> Option<usize> {
-        let name_of_queue = |queues: &mut Queues| queues.waiters.get(&self.id)?.queue.clone();
+        let name_of_queue = |queues: &mut Queues| queues.waiters.get(&self.id)?.queue_name().cloned();
         let name = self.acquirer.queues.with(name_of_queue)?;
         self.keys.all().iter().position(|key| key.name() == &*name.lock)
     }

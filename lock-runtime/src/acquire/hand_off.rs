@@ -75,7 +75,7 @@ impl Waiters for WaitQueues {
                 .range(&exclusive..)
                 .take_while(|(name, _)| name.lock == exclusive.lock);
             for (QueueName { mode, .. }, queue) in of_key.filter(|(_, queue)| is_waiting(queue)) {
-                let calls = queue.calls.iter().copied();
+                let calls = queue.calls.values().copied();
                 let is_asleep = |id: &CallId| queues.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
                 match (released.value.mode, mode) {
                     (LockMode::Shared, LockMode::Shared) => {}
@@ -89,7 +89,7 @@ impl Waiters for WaitQueues {
             Some(Successor {
                 waiter: next.claim.become_successor()?,
                 value: next.claim.get().value.clone(),
-                waited: now.since(next.arrived),
+                waited: next.waited(now),
                 calls,
             })
         })
@@ -99,7 +99,7 @@ impl Waiters for WaitQueues {
 impl Queues {
     /// Returns the first waiter of a queue.
     fn first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
-        let id = *self.by_name.get(name)?.calls.first()?;
+        let id = self.by_name.get(name)?.first()?;
         Some((id, self.waiters.get_mut(&id)?))
     }
 }

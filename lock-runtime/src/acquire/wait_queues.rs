@@ -1,10 +1,12 @@
 //! The calls of this process that want a lock, and their wait queues: one for each key and mode.
 //!
 //! A queue is in arrival order. Only its first waiter polls the server and has a position there.
-//! The others sleep until they are first, or until there is room for them.
+//! The others sleep until they are first, or until there is room for them. In an overload, new
+//! calls take the places of those that give up (see [`Queues::give_up`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
@@ -12,7 +14,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::grant::Timing;
 use super::waiter_claim::WaiterClaim;
-use crate::backend::Capabilities;
+use crate::backend::{Capabilities, OwnerToken};
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -21,6 +23,9 @@ use crate::sync::Mutex;
 
 /// Numbers the calls in the order of their arrival.
 pub(super) type CallId = u64;
+
+/// A place in a queue: since when it has been taken, and which call took it first.
+type Place = (BootInstant, CallId);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueName {
@@ -90,9 +95,8 @@ pub(super) struct Queues {
 pub(super) struct Waiter {
     pub(super) claim: WaiterClaim,
     pub(super) options: ResolvedOptions,
-    /// When the call arrived. This determines its position in the server's wait queue.
     pub(super) arrived: BootInstant,
-    pub(super) queue: Option<QueueName>,
+    pub(super) queue: Option<(QueueName, Place)>,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
     pub(super) is_woken: bool,
@@ -103,10 +107,37 @@ pub(super) struct Waiter {
     pub(super) _guards: (DropGuard, TaskTrackerToken),
 }
 
+impl Waiter {
+    /// Returns the time that determines the call's position in the server's wait queues.
+    pub(super) fn waited(&self, now: BootInstant) -> Duration {
+        match &self.queue {
+            // A place that the call has inherited on one key does not count on its other keys.
+            Some((_, (since, _))) if !self.claim.get().keys.are_several() => now.since(*since),
+            _ => now.since(self.waiting_since()),
+        }
+    }
+
+    fn waiting_since(&self) -> BootInstant {
+        self.arrived.minus(self.options.waited_before)
+    }
+
+    pub(super) fn queue_name(&self) -> Option<&QueueName> {
+        self.queue.as_ref().map(|(name, _)| name)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Queue {
-    pub(super) calls: BTreeSet<CallId>,
+    pub(super) calls: BTreeMap<Place, CallId>,
+    /// Set when a call gives up although it is first. It is the newest call at that time.
+    overloaded_after: Option<CallId>,
     pub(super) last_reply: LastReply,
+}
+
+impl Queue {
+    pub(super) fn first(&self) -> Option<CallId> {
+        self.calls.values().next().copied()
+    }
 }
 
 /// The last reply that any call in the queue has received.
@@ -117,6 +148,9 @@ pub(super) enum LastReply {
     None,
     /// One of the calls got the lock. The first waiter sends nothing before `quiet_until`.
     Granted {
+        holder: OwnerToken,
+        at: BootInstant,
+        deadline: BootInstant,
         quiet_until: BootInstant,
     },
     Refused(StoredLock, Timing),
@@ -152,6 +186,45 @@ impl Queues {
         Some(waiter)
     }
 
+    /// Removes a call that ends without the lock. Drop the returned value after the mutex is
+    /// unlocked.
+    pub(super) fn give_up(&mut self, id: CallId) -> Option<Box<Waiter>> {
+        let (name, place) = match self.waiters.get(&id)?.queue.clone() {
+            Some(queue) => queue,
+            None => return self.remove(id),
+        };
+        let waiter = self.remove(id)?;
+        self.fill(&name, place);
+        // The lock may be free, and the next call has not heard of that.
+        if waiter.is_woken {
+            self.wake(self.by_name.get(&name).and_then(Queue::first));
+        }
+        Some(waiter)
+    }
+
+    /// Gives a place that has become vacant to the newest call, if the queue is overloaded.
+    ///
+    /// In an overload the oldest calls are about to give up too, so every grant to them would be
+    /// wasted. This is adaptive LIFO (Maurer, "Fail at Scale", 2015), but no call has more calls
+    /// ahead of it than if the place's owner had stayed. Readers need no places, because they all
+    /// fit.
+    fn fill(&mut self, name: &QueueName, place: Place) -> Option<()> {
+        let queue = self.by_name.get_mut(name).filter(|_| name.mode != LockMode::Shared)?;
+        if place < *queue.calls.keys().next()? {
+            queue.overloaded_after.get_or_insert(self.last_id);
+        }
+        let (last, newest) = queue.calls.last_key_value().map(|(place, id)| (*place, *id))?;
+        let heir = self.waiters.get_mut(&newest)?;
+        // Calls that were waiting before the overload began keep their order.
+        if newest > queue.overloaded_after? && last > place && heir.claim.is_idle() {
+            queue.calls.remove(&last);
+            queue.calls.insert(place, newest);
+            heir.queue = Some((name.clone(), place));
+            self.notify(newest);
+        }
+        Some(())
+    }
+
     /// Removes and wakes the calls for which `which` returns true.
     pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let selected = self.waiters.iter().filter(|(_, waiter)| which(waiter));
@@ -163,20 +236,22 @@ impl Queues {
     /// Moves a call to the queue `name`, or out of its queue for `None`. Queues stay in arrival
     /// order.
     pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
-        let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| waiter.queue != name) else {
+        let waiter = self.waiters.get_mut(&id);
+        let Some(waiter) = waiter.filter(|waiter| waiter.queue_name() != name.as_ref()) else {
             return;
         };
-        if let Some(old) = std::mem::replace(&mut waiter.queue, name.clone())
+        let new = name.map(|name| (name, (waiter.waiting_since(), id)));
+        if let Some((old, place)) = std::mem::replace(&mut waiter.queue, new.clone())
             && let Some(queue) = self.by_name.get_mut(&old)
         {
-            queue.calls.remove(&id);
-            match queue.calls.first().copied() {
+            queue.calls.remove(&place);
+            match queue.first() {
                 None => drop(self.by_name.remove(&old)),
                 Some(first) => self.notify(first),
             }
         }
-        if let Some(name) = name {
-            self.by_name.entry(name).or_default().calls.insert(id);
+        if let Some((name, place)) = new {
+            self.by_name.entry(name).or_default().calls.insert(place, id);
         }
     }
 
@@ -184,24 +259,29 @@ impl Queues {
     /// move too. Otherwise each would block the old queue for a round trip, only to be refused.
     pub(super) fn move_with_followers(&mut self, id: CallId, name: &QueueName) {
         let old = self.waiters.get(&id).and_then(|waiter| waiter.queue.as_ref());
-        let old = old.filter(|old| *old != name).and_then(|old| self.by_name.get(old));
-        let follows = |other: &&CallId| {
+        let old = old.filter(|(old, _)| old != name);
+        let younger = old.and_then(|(old, place)| Some(self.by_name.get(old)?.calls.range(place..)));
+        let follows = |other: &CallId| {
             let waiter = self.waiters.get(other);
             waiter.is_some_and(|waiter| waiter.claim.is_idle() && waiter.claim.get().keys.contain(&name.lock))
         };
-        let younger = old.into_iter().flat_map(|old| old.calls.range(id..));
-        let followers: Vec<_> = younger.filter(follows).copied().collect();
+        let followers: Vec<_> = younger
+            .into_iter()
+            .flatten()
+            .map(|(_, id)| *id)
+            .filter(follows)
+            .collect();
         for call in followers.into_iter().chain([id]) {
             self.move_to(call, Some(name.clone()));
         }
     }
 
     pub(super) fn queue_of(&mut self, id: CallId) -> Option<&mut Queue> {
-        self.by_name.get_mut(self.waiters.get(&id)?.queue.as_ref()?)
+        self.by_name.get_mut(self.waiters.get(&id)?.queue_name()?)
     }
 
     pub(super) fn is_first(&mut self, id: CallId) -> bool {
-        self.queue_of(id).is_some_and(|queue| queue.calls.first() == Some(&id))
+        self.queue_of(id).is_some_and(|queue| queue.first() == Some(id))
     }
 
     /// Records a reply in the queue of the call `id`, and wakes the first `room` other waiters.
@@ -210,14 +290,14 @@ impl Queues {
             return;
         };
         queue.last_reply = reply;
-        let others = queue.calls.iter().copied().filter(|other| *other != id);
+        let others = queue.calls.values().copied().filter(|other| *other != id);
         let woken: Vec<_> = others.take(room).collect();
         self.wake(woken);
     }
 
     pub(super) fn wake_all(&mut self, id: CallId) {
         let calls = self.queue_of(id).map(|queue| queue.calls.clone());
-        self.wake(calls.unwrap_or_default());
+        self.wake(calls.unwrap_or_default().into_values());
     }
 
     /// Wakes these calls, so that each sends a request. Skips a reader or semaphore call that is
@@ -227,9 +307,15 @@ impl Queues {
             let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) else {
                 continue;
             };
-            let shared = waiter.queue.as_ref().filter(|name| name.mode != LockMode::Exclusive);
-            let writers = shared.and_then(|name| self.by_name.get(&QueueName::exclusive(Arc::clone(&name.lock))));
-            if writers.is_none_or(|writers| writers.calls.first() > Some(&id)) {
+            let shared = waiter
+                .queue
+                .as_ref()
+                .filter(|(name, _)| name.mode != LockMode::Exclusive);
+            let is_behind_writer = shared.is_some_and(|(name, place)| {
+                let writers = self.by_name.get(&QueueName::exclusive(Arc::clone(&name.lock)));
+                writers.is_some_and(|writers| writers.calls.keys().next() < Some(place))
+            });
+            if !is_behind_writer {
                 waiter.is_woken = true;
                 self.notify(id);
             }

@@ -155,6 +155,8 @@ pub(super) struct JobLease {
     retry_delay: Duration,
     /// True if the job was leased ahead of schedule, in case its lock is already free.
     pub(super) is_early: bool,
+    /// The time from the job's enqueue until this lease.
+    pub(super) age: Duration,
     has_succeeded: AtomicBool,
     has_left_slot: AtomicBool,
     settled: AtomicBool,
@@ -172,6 +174,7 @@ impl JobLease {
             token: job.token,
             retry_delay: retry_delay(job.delay, job.attempts_made),
             is_early: !job.early.is_zero(),
+            age: job.age,
             has_succeeded: AtomicBool::new(false),
             has_left_slot: AtomicBool::new(false),
             settled: AtomicBool::new(false),

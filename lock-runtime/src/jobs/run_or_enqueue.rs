@@ -109,6 +109,7 @@ impl<R> JobCall<R> {
                     MAX_WAIT_IN_QUEUE
                 };
                 self.inner.set(CallOptions::for_worker, wait);
+                self.inner.set(CallOptions::waited_before, job.lease().age);
                 None
             }
             None => {

@@ -116,11 +116,12 @@ impl Lease {
     /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
     /// released.
     ///
+    /// This is no time limit for the body. After a wait, a lease can begin with less than a second
+    /// until its first renewal, whatever its ttl. To limit a hold, use the option `max_hold`.
+    ///
     /// ```
-    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn call_partner() {}
-    /// tokio::time::timeout(lease.remaining(), call_partner()).await?;
-    /// # Ok(())
+    /// # fn example(lease: lock_runtime::Lease) {
+    /// println!("the lease has {:?} left", lease.remaining());
     /// # }
     /// ```
     #[must_use]

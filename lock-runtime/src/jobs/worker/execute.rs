@@ -156,9 +156,10 @@ impl AfterRun {
         // deploy changed how the key is computed.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
-            // The longer the job has waited, the less often it is retried, because each retry
-            // occupies a worker slot. The job still starts early when its lock is released.
-            delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
+            // The longer the job has waited for this holder, the less often it is retried, because
+            // each retry occupies a worker slot. The job still starts early when its lock is free.
+            let held = error.holder().and_then(|holder| holder.since()?.elapsed().ok());
+            delay = delay.max((job.age.min(held.unwrap_or(job.age)) / 2).min(MAX_RETRY_DELAY));
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
         }
