@@ -34,7 +34,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `calls` and `postgres-calls` with this git revision
+    /// Compare the scenarios `calls` and `busy`, also on PostgreSQL, with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
     /// Count instructions with valgrind instead, and compare with the recorded counts
@@ -71,7 +71,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         _ => of_kind(shell, &named, Kind::Redis)?,
     };
     let postgres = match flags.may_select(POSTGRES) {
-        true => of_kind(shell, &named, Kind::Postgres)?,
+        true => {
+            packages::missing(shell, packages::PGBOUNCER).provide(shell)?;
+            of_kind(shell, &named, Kind::Postgres)?
+        }
         false => Vec::new(),
     };
     let folder = shell.target().join("bench");

@@ -14,7 +14,9 @@ use crate::bench::{Bench, float};
 
 use crate::worker::Worker;
 
-pub(crate) use self::protocol::{Call, Measurement, Plan};
+pub(crate) use self::protocol::{Call, Hold, Measurement, Mode, Patience, Plan};
+
+pub(crate) const BASELINE: &str = "baseline";
 
 impl Measurement {
     /// Returns the completed calls per second.
@@ -35,17 +37,21 @@ impl Measurement {
             p99: self.p99.max(other.p99),
             failed: self.failed + other.failed,
             error: self.error.or(other.error),
+            holds: [self.holds, other.holds].concat(),
         }
     }
 }
 
-/// Returns the path of the program that was built against the working tree.
-pub(crate) fn current() -> Result<PathBuf> {
-    Ok(std::env::current_exe()?.with_file_name("lock-bench-calls"))
+/// Returns the program for a variant: that of the baseline, or else that of the working tree.
+pub(crate) fn program(bench: &Bench, variant: &str) -> Result<PathBuf> {
+    match bench.baseline().filter(|_| variant == BASELINE) {
+        Some(revision) => baseline(bench, revision),
+        None => Ok(std::env::current_exe()?.with_file_name("lock-bench-calls")),
+    }
 }
 
 /// Builds the program against the library at a git revision, unless it is up to date.
-pub(crate) fn baseline(bench: &Bench, revision: &str) -> Result<PathBuf> {
+fn baseline(bench: &Bench, revision: &str) -> Result<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let git = |arguments: &[&str]| {
         let mut git = Command::new("git");
@@ -83,7 +89,7 @@ lock-runtime = {{ path = "../library/lock-runtime", features = ["postgres"] }}
 anyhow = "1"
 serde = {{ version = "1", features = ["derive"] }}
 serde_json = "1"
-tokio = {{ version = "1", features = ["rt-multi-thread", "macros", "time"] }}
+tokio = {{ version = "1", features = ["rt-multi-thread", "macros", "sync", "time"] }}
 "#
     );
     fs::write(package.join("Cargo.toml"), manifest)?;
@@ -110,11 +116,11 @@ pub(crate) fn new_namespace() -> String {
     format!("bench{:05}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs a plan in several processes at once, and combines their measurements. `ready` is called
+/// Runs each plan in a process, all at once, and combines their measurements. `ready` is called
 /// after the warm-up.
-pub(crate) fn measure(program: &Path, plan: &Plan, processes: u32, ready: impl FnOnce()) -> Result<Measurement> {
-    let start = |_| Worker::start(program, &[], plan);
-    let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
+pub(crate) fn measure(program: &Path, plans: &[Plan], ready: impl FnOnce()) -> Result<Measurement> {
+    let start = |plan| Worker::start(program, &[], plan);
+    let mut workers = plans.iter().map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
     ready();
     workers.iter_mut().try_for_each(|worker| worker.go(0))?;

@@ -8,13 +8,12 @@ use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 
 use crate::bench::{self, Bench, Measured, float};
-use crate::calls::{self, Call, Measurement, Plan};
+use crate::calls::{self, BASELINE, Call, Measurement, Plan};
 use crate::protocol::{Kind, Task};
 use crate::report::{Failures, Scenario};
 use crate::server::Server;
 
 const OURS: &str = "ours";
-const BASELINE: &str = "baseline";
 /// The other libraries, which run only in the scenario `calls-retry`.
 const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
 
@@ -121,10 +120,6 @@ fn compare(
 
 fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl FnOnce()) -> Result<Measurement> {
     let (_, call, processes, tasks, _) = case;
-    let program = match bench.baseline().filter(|_| variant == BASELINE) {
-        Some(revision) => calls::baseline(bench, revision)?,
-        None => calls::current()?,
-    };
     let plan = Plan {
         url,
         namespace: calls::new_namespace(),
@@ -133,7 +128,7 @@ fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl Fn
         // A job takes several round trips, so measure for longer.
         time: bench.window() * if call == Call::Job { 3 } else { 1 },
     };
-    calls::measure(&program, &plan, processes, ready)
+    calls::measure(&calls::program(bench, variant)?, &vec![plan; processes as usize], ready)
 }
 
 fn figures(measurement: &Measurement) -> Measured {

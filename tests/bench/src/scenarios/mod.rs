@@ -1,5 +1,6 @@
 //! The scenarios, in the order of the table.
 
+mod busy;
 mod calls;
 mod handoff;
 
@@ -19,6 +20,7 @@ pub(crate) use uncontended::own_keys;
 /// Runs the scenarios that are not repeated for each Redis version.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
+    busy::redis(bench)?;
     uncontended::run(bench)?;
 
     one_key::run(bench)?;

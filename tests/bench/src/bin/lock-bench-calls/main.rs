@@ -1,6 +1,7 @@
 //! Annotated calls under load. `--baseline` builds this program against another revision too, so it
 //! should use little of the API.
 
+mod busy;
 mod protocol;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::protocol::{Call, Measurement, Plan};
+use self::protocol::{Call, Measurement, Mode, Plan};
 
 const JOB_KEYS: u64 = 300;
 /// Enough jobs that the queue lasts for a whole round at a round-trip time of 20 ms.
@@ -84,15 +85,19 @@ async fn run() -> Result<()> {
     match plan.call {
         Call::Job => enqueue(&locks).await?,
         // Opens the connections and loads the scripts.
+        Call::Overload(_) => drop(closed_loop(Call::Busy(Mode::Exclusive), 4, Duration::from_millis(200)).await),
         call => drop(closed_loop(call, 4, Duration::from_millis(200)).await),
     }
     println!("\"ready\"");
     read_line()?;
 
-    let measurement = match plan.call {
+    busy::take_holds();
+    let mut measurement = match plan.call {
+        Call::Overload(patience) => busy::overload(patience, plan.tasks, plan.time).await?,
         Call::Job => work(&locks, plan.tasks, plan.time).await?,
         call => closed_loop(call, plan.tasks, plan.time).await,
     };
+    measurement.holds = busy::take_holds();
     println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
 }
@@ -113,6 +118,8 @@ async fn timed(call: Call, id: u64) -> Result<Duration, LockError> {
         Call::CommonKey => common_key(id).await?,
         Call::Once => drop(once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await?),
         Call::Direct | Call::Job => job(id).await?,
+        Call::Busy(mode) => busy::call(mode).await?,
+        Call::Overload(patience) => busy::call_with(patience).await?,
     }
     Ok(start.elapsed())
 }
@@ -148,6 +155,7 @@ fn summarize(elapsed: Duration, results: impl Iterator<Item = Result<Duration, L
         p99: times.get(times.len() * 99 / 100).copied(),
         failed,
         error,
+        holds: Vec::new(),
     }
 }
 

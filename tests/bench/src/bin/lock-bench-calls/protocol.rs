@@ -1,16 +1,17 @@
 //! The messages between the driver and a worker, one line of JSON each.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 /// The input of one worker.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) url: String,
     pub(crate) namespace: String,
     pub(crate) call: Call,
-    /// The number of tasks that call in a loop. For `Call::Job`, the job worker's concurrency.
+    /// The number of tasks that call in a loop. For `Call::Job`, the job worker's concurrency. For
+    /// `Call::Overload`, the calls that begin each second.
     pub(crate) tasks: u32,
     /// How long the tasks keep starting new calls.
     pub(crate) time: Duration,
@@ -39,10 +40,49 @@ pub(crate) enum Call {
     Once,
     /// A worker runs the jobs of 300 keys.
     Job,
+    /// All callers want the busy key.
+    Busy(Mode),
+    /// Calls for the busy key begin faster than it can serve them.
+    Overload(Patience),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Mode {
+    Exclusive,
+    Shared,
+    TwoPermits,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Patience {
+    Unlimited,
+    /// The call is dropped after 300 ms.
+    Dropped,
+    /// The call has `wait = "300ms"`.
+    Wait,
+    /// As `Dropped`, but with tokio's `Mutex` for a lock.
+    TokioMutex,
+}
+
+/// One body that ran to its end under the busy key.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Hold {
+    pub(crate) mode: Mode,
+    pub(crate) began: SystemTime,
+    pub(crate) ended: SystemTime,
+}
+
+impl Hold {
+    pub(crate) async fn run(mode: Mode) -> Hold {
+        let began = SystemTime::now();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let ended = SystemTime::now();
+        Hold { mode, began, ended }
+    }
 }
 
 /// The output of one worker.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Measurement {
     /// The number of successful calls.
     pub(crate) completed: u64,
@@ -53,4 +93,5 @@ pub(crate) struct Measurement {
     pub(crate) failed: u64,
     /// The error of one failed call.
     pub(crate) error: Option<String>,
+    pub(crate) holds: Vec<Hold>,
 }

@@ -36,6 +36,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     };
 
     super::calls::postgres(bench, major)?;
+    super::busy::postgres(bench, major)?;
     payment::run(
         bench,
         scenario("payment", "one INSERT with an idempotency key"),
