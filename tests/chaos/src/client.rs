@@ -33,6 +33,8 @@ pub(crate) const MANY: u64 = 60;
 pub(crate) const LEADER: u64 = HOT + MANY;
 /// The key of the lock with several permits.
 pub(crate) const EXPORT: u64 = LEADER + 1;
+/// The key of the overloaded lock.
+const BUSY: u64 = EXPORT + 1;
 /// The number of permits of [`EXPORT`].
 pub(crate) const PERMITS: u32 = 4;
 
@@ -58,6 +60,8 @@ pub(crate) fn name(key: u64) -> String {
         "led".to_owned()
     } else if key == EXPORT {
         "export".to_owned()
+    } else if key == BUSY {
+        "busy".to_owned()
     } else {
         format!("many:{}", key - HOT)
     }
@@ -114,6 +118,7 @@ async fn work_on(work: &Work, watchers: Handle) -> Result<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(calls::lead_until_the_end(Arc::clone(&context), random.fork()));
     if !work.url.starts_with("redlock") {
+        tasks.spawn(calls::overload_until_the_end(Arc::clone(&context), random.fork()));
         for _ in 0..PERMITS {
             tasks.spawn(calls::export_until_the_end(Arc::clone(&context), random.fork()));
         }

@@ -12,6 +12,7 @@ mod clients;
 mod flags;
 
 mod nemesis;
+mod overload;
 mod partial;
 mod payments;
 mod postgres;

@@ -2,9 +2,12 @@
 //!
 //! There is a counter for each isolation level, with and without the tie. A transaction reads the
 //! largest value and inserts the next one, so a duplicate value is a lost update. The clients never
-//! check their leases, so only the tie protects them.
+//! check their leases, so only the tie protects them. Several tasks of a client want each tied
+//! counter, so that leases with and without a tie are handed off.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -19,14 +22,15 @@ use tokio_postgres::NoTls;
 use tokio_postgres::types::Type;
 
 use crate::flags::{Distance, Length};
+use crate::overload;
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOOPBACK_TTL: Duration = Duration::from_millis(300);
 const CLIENTS: usize = 4;
 
-/// Counts the commits, lost updates and late commits of each counter. A commit is late if a holder
+/// Counts the commits, hand-offs, lost updates and late commits of each counter. A commit is late if a holder
 /// with a larger fencing token had already begun its transaction.
-const RESULT: &str = "SELECT counter, count(*), count(value) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
+const RESULT: &str = "SELECT counter, count(*), count(*) FILTER (WHERE handed_off), count(value) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
     FROM (SELECT *, pg_xact_commit_timestamp(xmin) AS committed, min(began)
         OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
     GROUP BY counter ORDER BY counter";
@@ -55,7 +59,9 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("track_commit_timestamp", "on");
     server.sql(
-        "SET ROLE shop; CREATE TABLE updates (counter text, value bigint, fence bigint, began timestamptz DEFAULT now());
+        "SET ROLE shop; CREATE TABLE updates (counter text, value bigint, fence bigint, handed_off bool,
+           began timestamptz DEFAULT now());
+         CREATE SEQUENCE served;
          CREATE INDEX ON updates (counter, value)",
     );
     break_things(&mut server, plan)?;
@@ -130,27 +136,29 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
         began.elapsed(),
         plan.distance.rtt
     );
-    Ok(())
+    overload::check_progress(|| Ok(server.sql("SELECT last_value FROM served").parse()?))
 }
 
 struct Counter {
     name: String,
     commits: u64,
+    hand_offs: u64,
     lost: u64,
     late: u64,
 }
 
 fn counters(server: &PostgresServer) -> Result<Vec<Counter>> {
     let read = |row: &str| {
-        let [name, commits, lost, late] = row
+        let [name, commits, hand_offs, lost, late] = row
             .split('|')
             .collect::<Vec<_>>()
             .try_into()
             .ok()
-            .context("four columns")?;
+            .context("five columns")?;
         Ok(Counter {
             name: name.to_owned(),
             commits: commits.parse()?,
+            hand_offs: hand_offs.parse()?,
             lost: lost.parse()?,
             late: late.parse()?,
         })
@@ -158,22 +166,27 @@ fn counters(server: &PostgresServer) -> Result<Vec<Counter>> {
     server.sql(RESULT).lines().map(read).collect()
 }
 
-/// A run proves something only if all counters were used, and an untied one has lost updates.
+/// A run proves something only if all counters were used, a lease was handed off, and an untied
+/// counter has lost updates.
 fn is_conclusive(counters: &[Counter]) -> bool {
-    counters.len() == 2 * LEVELS.len() && counters.iter().any(|counter| counter.lost > 0 && counter.late > 0)
+    counters.len() == 2 * LEVELS.len()
+        && counters.iter().any(|counter| counter.hand_offs > 0)
+        && counters.iter().any(|counter| counter.lost > 0 && counter.late > 0)
 }
 
 fn report(server: &PostgresServer) -> Result<()> {
     let counters = counters(server)?;
-    println!("| transactions | commits | lost updates | commits after a takeover |\n| --- | ---: | ---: | ---: |");
+    println!("| transactions | commits | after a hand-off | lost updates | commits after a takeover |");
+    println!("| --- | ---: | ---: | ---: | ---: |");
     for Counter {
         name,
         commits,
+        hand_offs,
         lost,
         late,
     } in &counters
     {
-        println!("| {name} | {commits} | {lost} | {late} |");
+        println!("| {name} | {commits} | {hand_offs} | {lost} | {late} |");
     }
     let mut tied = counters.iter().filter(|counter| counter.name.starts_with("tied"));
     ensure!(
@@ -192,18 +205,71 @@ pub(crate) async fn client(Work { url, ttl }: &Work) -> Result<()> {
         .into_iter()
         .flat_map(|level| [(level, "tied"), (level, "not tied")])
     {
-        let (locks, url, ttl) = (locks.clone(), url.to_owned(), *ttl);
-        tasks.spawn(async move {
-            while count(&locks, &url, ttl, level, kind).await.is_err() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        });
+        let last_fence = Arc::new(AtomicI64::new(0));
+        if kind == "tied" {
+            tasks.spawn(pass_on(
+                locks.clone(),
+                format!("{kind}, {level}"),
+                Arc::clone(&last_fence),
+            ));
+        }
+        for _ in 0..if kind == "tied" { 2 } else { 1 } {
+            let (locks, url, ttl, last_fence) = (locks.clone(), url.to_owned(), *ttl, Arc::clone(&last_fence));
+            tasks.spawn(async move {
+                while count(&locks, &url, ttl, level, kind, &last_fence).await.is_err() {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            });
+        }
     }
+    let url = url.to_owned();
+    tasks.spawn(async move {
+        loop {
+            let _disconnected = overload_a_lock(&locks, &url).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
     Ok(tasks.join_next().await.context("there are tasks")??)
 }
 
-/// Increments one counter until an operation fails.
-async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind: &str) -> Result<()> {
+/// Takes a counter's lock again and again without a tie, so that the lease can be handed off.
+async fn pass_on(locks: LockManager, counter: String, last_fence: Arc<AtomicI64>) {
+    loop {
+        match locks.lock(counter.clone()).acquire().await {
+            Ok(guard) => last_fence.store(guard.fence().into(), Ordering::SeqCst),
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+/// Counts the completed bodies in the sequence `served`, until the connection for that breaks.
+async fn overload_a_lock(locks: &LockManager, url: &str) -> Result<()> {
+    let (database, connection) = tokio_postgres::connect(url, NoTls).await?;
+    tokio::spawn(connection);
+    let database = Arc::new(database);
+    let call = || {
+        let (request, database) = (locks.lock("busy"), Arc::clone(&database));
+        async move {
+            if request.run(tokio::time::sleep(Duration::from_millis(30))).await.is_ok() {
+                // Use a task of its own, because the caller may be about to give up.
+                tokio::spawn(async move { database.batch_execute("SELECT nextval('served')").await });
+            }
+        }
+    };
+    overload::arrive(|| database.is_closed(), call).await;
+    Ok(())
+}
+
+/// Increments one counter until an operation fails. `last_fence` is this process's last fencing token
+/// for the counter.
+async fn count(
+    locks: &LockManager,
+    url: &str,
+    ttl: Duration,
+    level: &str,
+    kind: &str,
+    last_fence: &AtomicI64,
+) -> Result<()> {
     let (database, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     let counter = format!("{kind}, {level}");
@@ -218,8 +284,15 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
             .backoff(Duration::from_millis(10), Duration::from_millis(40))
             .acquire()
             .await?;
-        let tie = guard.lease().tie()?;
-        let run_tie = async || database.query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)]).await;
+        let (lease, fence) = (guard.lease().clone(), i64::from(guard.fence()));
+        let is_handed_off = last_fence.swap(fence, Ordering::SeqCst) + 1 == fence;
+        let run_tie = async || {
+            anyhow::Ok(
+                database
+                    .query_typed(Tie::SQL, &[(&lease.tie()?.value(), Type::TEXT)])
+                    .await?,
+            )
+        };
         let ties_first = fastrand::bool();
         database
             .batch_execute(&format!("BEGIN ISOLATION LEVEL {level}"))
@@ -229,25 +302,32 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
         }
         let insert = if fastrand::u32(..3) == 0 {
             // This insert reads nothing, so SERIALIZABLE alone would not reject it.
-            "INSERT INTO updates VALUES ($1, NULL, $2)"
+            "INSERT INTO updates VALUES ($1, NULL, $2, $3)"
         } else {
-            "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1"
+            "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2, $3 FROM updates WHERE counter = $1"
         };
         database
             .query_typed(
                 insert,
-                &[(&counter, Type::TEXT), (&i64::from(guard.fence()), Type::INT8)],
+                &[
+                    (&counter, Type::TEXT),
+                    (&fence, Type::INT8),
+                    (&is_handed_off, Type::BOOL),
+                ],
             )
             .await?;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..60))).await;
         if stalls {
             tokio::time::sleep(4 * ttl).await;
         }
+        // Some tied holders release before they tie, which must then fail, or before they commit. The
+        // tie must then keep the lock held.
+        let keeps = || kind != "tied" || fastrand::u32(..10) > 0;
+        let guard = keeps().then_some(guard);
         if kind == "tied" && !ties_first {
             run_tie().await?;
         }
-        // Some tied holders release before they commit. The tie must then keep the lock held.
-        let _guard = (kind != "tied" || fastrand::u32(..10) > 0).then_some(guard);
+        let _guard = guard.filter(|_| keeps());
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..10))).await;
         database.batch_execute("COMMIT").await?;
     }

@@ -24,6 +24,8 @@ pub(crate) enum Line {
     },
     /// A lease was lost before its body started, or the release found it lost.
     LostOutside { cause: String },
+    /// A call for the overloaded lock has succeeded.
+    Served,
     /// Another holder has the lock.
     Conflict,
     /// An acquire has ended without a reply.

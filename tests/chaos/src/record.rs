@@ -25,6 +25,7 @@ impl Shared {
 #[derive(Default)]
 pub(crate) struct Record {
     pub(crate) acquired: u64,
+    pub(crate) served: u64,
     pub(crate) conflicts: u64,
     pub(crate) unknowns: u64,
     pub(crate) unavailable: u64,
@@ -108,6 +109,7 @@ impl Record {
                 *self.lost.entry(cause).or_default() += 1;
             }
             Some(Line::LostOutside { cause }) => *self.lost.entry(cause).or_default() += 1,
+            Some(Line::Served) => self.served += 1,
             Some(Line::Conflict) => self.conflicts += 1,
             Some(Line::Unknown) => self.unknowns += 1,
             Some(Line::Unavailable) => self.unavailable += 1,

@@ -15,6 +15,7 @@ use crate::clients::Clients;
 use crate::flags::Plan;
 
 use crate::nemesis::{self, Span};
+use crate::overload;
 use crate::record::Shared;
 
 use crate::servers::{self, Servers};
@@ -38,6 +39,9 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     let start = Instant::now();
     inject_faults(plan, &mut *servers, &mut clients, &mut seeds, &record)?;
     servers.until_healthy()?;
+    if !servers.url().starts_with("redlock") {
+        overload::check_progress(|| Ok(record.lock().served))?;
+    }
     clients.finish()?;
     let took = start.elapsed();
     let left_over = left_over(&*servers)?;

@@ -46,6 +46,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
     row("tasks in each client", &plan.tasks);
     row("faults", &by_name(&record.faults));
     row("acquisitions", &record.acquired);
+    row("bodies completed in an overload", &record.served);
     row("conflicts", &record.conflicts);
     row("unknown outcomes", &record.unknowns);
     row("unavailable", &record.unavailable);

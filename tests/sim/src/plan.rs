@@ -24,6 +24,8 @@ pub struct Plan {
     pub keys: usize,
     /// How many calls in ten use a shared lock or permits. Redlock runs ignore it.
     pub sharing: u32,
+    /// True if calls for one more lock begin faster than it can serve them, and give up.
+    pub overload: bool,
     /// The length of the initial phase in which faults occur.
     pub chaos: Duration,
     /// The maximum latency of a healthy link.
@@ -130,6 +132,7 @@ impl Plan {
             workers: rng.usize(1..=2),
             keys: rng.usize(1..=2),
             sharing: 0,
+            overload: false,
             chaos: millis(rng.u64(1_200..=2_500)) + millis(if long { 2_000 } else { 0 }),
             latency: millis(*pick(&mut rng, &[3, 8, 25])),
             ttls: ttls.iter().copied().map(millis).collect(),
@@ -154,6 +157,7 @@ impl Plan {
         plan.faults.sort_by_key(|fault| fault.at);
         plan.version = *pick(&mut rng, &VERSIONS);
         plan.sharing = *pick(&mut rng, &[0, 3, 9]);
+        plan.overload = servers == 1 && !beyond && rng.u32(..8) == 0;
         plan
     }
 

@@ -10,7 +10,8 @@ use lock_runtime::{LockError, current, distributed_lock};
 use lock_tests::platform;
 
 use super::body::{Timing, hold};
-use super::{Context, EXPORT, HOT, LEADER, MANY, PERMITS, TTL, name, report};
+use super::{BUSY, Context, EXPORT, HOT, LEADER, MANY, PERMITS, TTL, name, report};
+use crate::overload;
 use crate::protocol::Line;
 
 pub(super) struct Call {
@@ -74,6 +75,19 @@ pub(super) async fn export_until_the_end(context: Arc<Context>, mut random: Rng)
         let request = context.manager.lock(name(EXPORT)).ttl(TTL).permits(PERMITS);
         report_error(&call, request.run(body(&context, &call)).await);
     }
+}
+
+pub(super) async fn overload_until_the_end(context: Arc<Context>, mut random: Rng) {
+    let call = || {
+        let (context, call) = (Arc::clone(&context), Call::new(BUSY, Timing::idle(&mut random)));
+        async move {
+            match with_a_body(&context, &call, Duration::from_secs(60)).await {
+                Ok(()) => report(&Line::Served),
+                failed => report_error(&call, failed),
+            }
+        }
+    };
+    overload::arrive(|| context.end.load(Ordering::SeqCst), call).await;
 }
 
 /// Updates two counters under two locks.

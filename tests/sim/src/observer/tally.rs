@@ -16,6 +16,8 @@ pub struct Tally {
     pub unavailable: u64,
     /// Acquires that were cancelled half-way.
     pub abandoned: u64,
+    /// Bodies that an overloaded lock has completed.
+    pub served: u64,
     /// Leases on several locks.
     pub several: u64,
     /// Leases that joined other holders.
@@ -43,6 +45,7 @@ impl Tally {
         self.conflicts += other.conflicts;
         self.unavailable += other.unavailable;
         self.abandoned += other.abandoned;
+        self.served += other.served;
         self.several += other.several;
         self.joined += other.joined;
         self.reentered += other.reentered;
@@ -62,6 +65,7 @@ impl fmt::Display for Tally {
         line("conflicts", self.conflicts)?;
         line("unavailable (no definite reply)", self.unavailable)?;
         line("acquires given up half-way", self.abandoned)?;
+        line("bodies completed in an overload", self.served)?;
         line("leases on several locks", self.several)?;
         line("leases beside other holders", self.joined)?;
         line("re-entries", self.reentered)?;

@@ -2,6 +2,7 @@
 
 mod actions;
 mod holding;
+mod overload;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -87,12 +88,15 @@ pub async fn main(context: Context, network: Arc<dyn Network>) {
             tokio::spawn(actions::work(context.clone(), manager.clone(), rng))
         })
         .collect();
-    for worker in workers {
-        if let Err(error) = worker.await {
-            context.violation(&format!("a worker: {error}"));
+    overload::during(&context, &manager, async {
+        for worker in workers {
+            if let Err(error) = worker.await {
+                context.violation(&format!("a worker: {error}"));
+            }
         }
-    }
-    after_faults(&context, &manager).await;
+        after_faults(&context, &manager).await;
+    })
+    .await;
     let began = context.clock.now();
     context.observer().shuts_down(context.machine, began);
     manager.shutdown(GRACE).await;
