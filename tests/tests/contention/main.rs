@@ -18,11 +18,13 @@ mod dead_waiters;
 mod exclusion;
 mod fairness;
 mod foreign_clients;
+mod grants;
 mod hand_off;
 #[cfg(target_os = "linux")] // Only Linux reports the wake-ups of each thread.
 mod idle;
 mod mixed_policies;
 mod order;
+mod overload;
 mod round_trips;
 mod server_load;
 mod starvation;

@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use lock_tests::{Fixture, each_backend, spawn};
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_tests::{Fixture, TIMEOUT, each_backend, poll_until, spawn, until_waited_for};
 use tokio::time::sleep;
 
 use crate::functions::{ship, ship_short_delay};
-use crate::support::{Action, Shop, hold, key, ms, until_done};
+use crate::support::{Action, Shop, hold, key, ms, ticket_of, until_done};
 
 #[tokio::test]
 async fn every_kind_of_release_wakes_worker() {
@@ -127,4 +129,26 @@ async fn worker_is_woken_after_its_connections_are_killed() {
     guard.release().await.unwrap();
     until_done(locks, ticket).await;
     worker.stop().await;
+}
+
+#[tokio::test]
+async fn job_gets_its_turn_among_waiting_calls() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let (worker, holder) = (shop.work(locks), hold(locks, 7).await);
+        let ticket = ticket_of(ship_short_delay(&shop, 7, "job".to_owned(), Action::Succeed).await);
+        // A call waits for three seconds, which is longer than a job's try.
+        let take_turns = async |locks: &LockManager| loop {
+            locks.lock(key(7)).wait(TIMEOUT).run(sleep(ms(100))).await.unwrap();
+        };
+        let callers = [locks, fixture.another_manager()].into_iter().cycle().take(30);
+        poll_until(join_all(callers.map(take_turns)), async {
+            until_waited_for(locks, &key(7)).await;
+            drop(holder);
+            until_done(locks, ticket).await;
+        })
+        .await;
+        worker.stop().await;
+    })
+    .await;
 }

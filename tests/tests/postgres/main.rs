@@ -10,6 +10,7 @@
 
 mod connecting;
 mod copies;
+mod hand_off;
 mod like_psql;
 mod load;
 mod open_ties;

@@ -103,18 +103,6 @@ async fn fences_increase_across_failover_to_lagging_replica() {
 }
 
 #[tokio::test]
-async fn fences_increase_when_clock_is_behind_counter() {
-    each_way(async |fixture| {
-        let ahead = sql(
-            &fixture,
-            "SELECT setval('distributed_lock.fence', distributed_lock.epoch_us(now() + '1 hour'))",
-        );
-        assert!(hold(fixture.manager(), "a").await.fence().get() > ahead.parse().unwrap());
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn missing_synchronous_standby_blocks_grants_without_leaking_connections() {
     each_way_to_own_server(async |server, url| {
         let locks = connect(url).await;

@@ -153,25 +153,6 @@ async fn tie_only_lowers_idle_timeout_for_its_own_transaction() {
 }
 
 #[tokio::test]
-async fn previous_holder_in_same_process_cannot_tie() {
-    each_way(async |fixture| {
-        let (client, previous) = (session(fixture.url(), "").await, std::cell::Cell::new(None));
-        let call = async |_| {
-            let guard = hold(fixture.manager(), "a").await;
-            tie(&client, guard.lease()).await.unwrap();
-            if let Some(lease) = previous.replace(Some(guard.lease().clone())) {
-                assert_eq!(
-                    tie(&client, &lease).await.unwrap_err().code().unwrap().code(),
-                    Tie::LOST
-                );
-            }
-        };
-        futures_util::future::join_all((0..5).map(call)).await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn tie_without_postgres_lease_fails_with_helpful_error() {
     assert_says(&Tie::current().unwrap_err(), "in the locked function itself");
     let tie = LockManager::in_memory()

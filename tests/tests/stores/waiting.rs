@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::store::LockStore;
-use lock_tests::{Stopwatch, eventually, poll_until, within};
+use lock_tests::{DropPoint, SOON, Stopwatch, drop_at, eventually, poll_until, within};
 use tokio::time::sleep;
 
 use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
@@ -146,4 +146,18 @@ async fn multi_key_call_follows_backoff_and_names_held_key() {
     assert!(conflict.starts_with("lock `b` is held by another caller"), "{text}");
     let acquires = store.0.count(Method::Acquire);
     assert!(acquires <= 12, "{acquires}");
+}
+
+#[tokio::test]
+async fn cancelled_rival_does_not_leave_lock_unused() {
+    let locks = manager(&TestStore::with_rtt(ms(20))).await;
+    let request = |wait| locks.lock("a").wait(wait).backoff(LONG / 2, LONG);
+    for point in DropPoint::all().take(5) {
+        for wait in [LONG, ms(0)] {
+            let rival = async { drop(drop_at(point, request(wait).run(sleep(ms(5)))).await) };
+            let both = async { tokio::join!(biased; rival, request(LONG).acquire()).1 };
+            let guard = within(SOON, &format!("the waiter after {point:?}"), both).await;
+            guard.unwrap().release().await.unwrap();
+        }
+    }
 }
