@@ -183,6 +183,7 @@ impl LockRequest {
 
     /// Sets the range of the random delay between the attempts of a waiting request. A notification
     /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms.
+    /// On PostgreSQL, a waiter that is notified of every release always uses the longest delay.
     /// Default: 20 ms to 500 ms.
     ///
     /// ```

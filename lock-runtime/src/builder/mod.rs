@@ -185,7 +185,7 @@ impl LockManagerBuilder {
     /// as PgBouncer. It must lead to the same database as [`url`](Self::url). The manager opens one
     /// connection with it, to be notified of releases immediately.
     ///
-    /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not
+    /// Behind a pooler and without this URL, waiters poll for the lock. Without a pooler you do not
     /// need it.
     ///
     /// ```
@@ -297,7 +297,8 @@ impl LockManagerBuilder {
     /// a request to the backend. Default: true.
     ///
     /// The waiter gets a new fencing token, but the owner token that identifies the holder in the
-    /// backend stays the same. Redlock, PostgreSQL and a [`LockStore`] make no hand-offs.
+    /// backend stays the same. Redlock and a [`LockStore`] make no hand-offs. On PostgreSQL, a
+    /// lease with a tie is handed off only if that was a `TiedTransaction`, and it has committed.
     ///
     /// So that other processes get their turn, a lease is handed off only in the first 100 ms after
     /// the backend granted it. It is handed off at most as many times as there were waiters at the
