@@ -458,6 +458,7 @@ impl<'a> AcquireCall<'a> {
     pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
         self.limits.record_refusal();
         self.contended.record(&refusal, timing.latency(), timing.replied);
+        // This poll has still found the position, so a grant that names it comes after the poll.
         if let Some((position, number)) = self.position.as_mut().zip(refusal.request_number) {
             position.request.request_number = number;
         }

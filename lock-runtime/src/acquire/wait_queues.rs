@@ -131,6 +131,8 @@ pub(super) struct Queue {
     pub(super) calls: BTreeMap<Place, CallId>,
     /// Set when a call gives up although it is first. It is the newest call at that time.
     overloaded_after: Option<CallId>,
+    /// The last call that has inherited the first place.
+    first_heir: Option<CallId>,
     pub(super) last_reply: LastReply,
 }
 
@@ -194,7 +196,10 @@ impl Queues {
             None => return self.remove(id),
         };
         let waiter = self.remove(id)?;
-        self.fill(&name, place);
+        // A job comes back to its place.
+        if waiter.options.waited_before.is_zero() {
+            self.fill(&name, place, id);
+        }
         // The lock may be free, and the next call has not heard of that.
         if waiter.is_woken {
             self.wake(self.by_name.get(&name).and_then(Queue::first));
@@ -208,9 +213,15 @@ impl Queues {
     /// wasted. This is adaptive LIFO (Maurer, "Fail at Scale", 2015), but no call has more calls
     /// ahead of it than if the place's owner had stayed. Readers need no places, because they all
     /// fit.
-    fn fill(&mut self, name: &QueueName, place: Place) -> Option<()> {
+    fn fill(&mut self, name: &QueueName, place: Place, leaver: CallId) -> Option<()> {
         let queue = self.by_name.get_mut(name).filter(|_| name.mode != LockMode::Shared)?;
-        if place < *queue.calls.keys().next()? {
+        // The first place is passed on only once, or callers that give up sooner than any reply can
+        // come would keep it forever.
+        if queue.first_heir == Some(leaver) {
+            return None;
+        }
+        let is_first = place < *queue.calls.keys().next()?;
+        if is_first {
             queue.overloaded_after.get_or_insert(self.last_id);
         }
         let (last, newest) = queue.calls.last_key_value().map(|(place, id)| (*place, *id))?;
@@ -220,6 +231,9 @@ impl Queues {
             queue.calls.remove(&last);
             queue.calls.insert(place, newest);
             heir.queue = Some((name.clone(), place));
+            if is_first {
+                queue.first_heir = Some(newest);
+            }
             self.notify(newest);
         }
         Some(())

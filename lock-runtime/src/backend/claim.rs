@@ -93,7 +93,7 @@ pub(crate) struct OwnerToken {
 }
 
 impl OwnerToken {
-    /// Sets `since` to the wall-clock time, which is for display only.
+    /// Sets `since` to the wall-clock time, on which no guarantee depends.
     pub(crate) fn stamp(&mut self) {
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.since = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);

@@ -50,7 +50,8 @@ pub(crate) enum Notification {
     /// released again before this notification arrived.
     Granted {
         fence: Fence,
-        /// The [`QueueRequest::request_number`] of the claim's last request before the grant.
+        /// The [`QueueRequest::request_number`] of the last request that the server has recorded
+        /// for the position. See also [`Refusal::request_number`](super::Refusal::request_number).
         request_number: u64,
     },
 }

@@ -152,3 +152,31 @@ async fn job_gets_its_turn_among_waiting_calls() {
     })
     .await;
 }
+
+/// Most tries of the job give up, and none may leave its place to a newer call.
+#[tokio::test(start_paused = true)]
+async fn job_and_calls_take_turns_behind_long_holds() {
+    let fixture = Fixture::memory().await;
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let (worker, turns) = (shop.work(locks), std::sync::Mutex::new(Vec::new()));
+    let take_turns = async |caller: usize| loop {
+        let call = locks.lock(key(7)).wait(TIMEOUT * 10).run(sleep(ms(9_000)));
+        call.await.unwrap();
+        turns.lock().unwrap().push(caller);
+    };
+    poll_until(join_all((0..5).map(take_turns)), async {
+        for round in 0..5 {
+            sleep(ms(100)).await;
+            ticket_of(ship_short_delay(&shop, 7, round.to_string(), Action::Succeed).await);
+            sleep(ms(200_000)).await;
+            assert_eq!(shop.finished().len(), round + 1);
+        }
+    })
+    .await;
+    let turns = turns.into_inner().unwrap();
+    assert!(
+        turns.iter().enumerate().all(|(turn, caller)| turn % 5 == *caller),
+        "{turns:?}"
+    );
+    worker.stop().await;
+}

@@ -441,8 +441,8 @@ pub(crate) struct NewLease {
     /// The lease is valid before this moment.
     pub(crate) deadline: BootInstant,
     pub(crate) next_renewal: BootInstant,
-    /// When the grant or hand-off arrived. `Call::start_lease` replaces it with the time at which
-    /// the call takes the lease.
+    /// When the grant or hand-off arrived. `AcquireCall::start_lease` replaces it with the time at
+    /// which the call takes the lease.
     pub(crate) granted_at: BootInstant,
     /// `None` allows no hand-off: the lease is released to the backend.
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,

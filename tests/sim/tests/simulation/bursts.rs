@@ -11,7 +11,7 @@ use lock_sim::server::{Server, ServerClock, resp};
 use lock_tests::{at_rate, poll_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const RTT: Duration = ms(40);
 
@@ -470,4 +470,17 @@ async fn redlock_acquires_many_contended_keys_within_short_ttl() {
     };
     let (holds, (began, _)) = join(holders, call).await;
     assert!(began - holds[3].1 <= RTT * 15, "{:?}", began - holds[3].1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_give_up_within_one_round_trip_do_not_starve_patient_call() {
+    let [locks, other] = managers(RTT).await;
+    let hasty = at_rate(500, 5_000, |_| timeout(RTT / 2, job(&locks).run(async {})));
+    poll_until(hasty, async {
+        sleep(ms(500)).await;
+        for locks in [&locks, &other] {
+            timeout(ms(1_000), hold(job(locks), ms(1))).await.unwrap();
+        }
+    })
+    .await;
 }
