@@ -132,6 +132,7 @@ impl<'a> AcquireCall<'a> {
             options: *self.options,
             arrived: now,
             queue: None,
+            has_skipped_queue: false,
             is_woken: false,
             changed: Arc::clone(&self.changed),
             _guards: (self.cancelled.clone().drop_guard(), context.tasks.token()),
@@ -431,11 +432,12 @@ impl<'a> AcquireCall<'a> {
             quiet_until: grant.quiet_until(),
         };
         // The waiter makes a shutdown wait, so keep it until the lease does that.
-        let _waiter = self.with(|queues| {
+        let (place, _waiter) = self.with(|queues| {
             queues.record(self.id, granted, grant.room);
-            queues.remove(self.id)
+            Some((queues.waiters.get(&self.id)?.place_to_leave(), queues.remove(self.id)?))
         })?;
         let mut lease = grant.lease;
+        lease.place = place.filter(|_| lease.claim.is_contended).unwrap_or(BootInstant::NEVER);
         lease.granted_at = now;
         lease.next_renewal = lease.next_renewal.max(now);
         let leases = &self.acquirer.active_leases;
@@ -581,7 +583,11 @@ impl<'a> AcquireCall<'a> {
     }
 
     fn leave(&self) {
-        if let Some(waiter) = self.acquirer.queues.with(|queues| queues.give_up(self.id)) {
+        if let Some(waiter) = self
+            .acquirer
+            .queues
+            .with(|queues| queues.give_up(self.id, self.acquirer.clock()))
+        {
             self.acquirer.give_up(&waiter);
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::backend::{Refusal, WaitsFor};
 use crate::background::clock::BootInstant;
-use crate::holder::since_of;
+use crate::holder::{StoredLock, since_of, token_of};
 use crate::key::Keys;
 
 /// The first period for which a waiting call reserves free keys. Eight round trips are added.
@@ -23,6 +23,8 @@ pub(super) struct ContendedKeys {
     pub(super) keys: Vec<usize>,
     /// The call's arrival time by the clock of the first server that refused it.
     pub(super) arrival: Option<u64>,
+    /// The owner tokens in the last refusal, and since when each has refused the call.
+    holders: Vec<(String, BootInstant)>,
     period: Duration,
     phase: Phase,
 }
@@ -43,12 +45,25 @@ impl ContendedKeys {
         self.keys.extend(refusal.holders.iter().map(|holder| holder.key_index));
         self.keys.sort_unstable();
         self.keys.dedup();
+        let with_time = |holder: &StoredLock| {
+            let token = token_of(&holder.value);
+            let known = self.holders.iter().find(|(known, _)| known == token);
+            known.cloned().unwrap_or_else(|| (token.to_owned(), now))
+        };
+        self.holders = refusal.holders.iter().map(with_time).collect();
         match self.phase {
             Phase::Behind(key) if refusal.holders.iter().any(|holder| holder.key_index == key) => {}
             Phase::Behind(_) => {
                 self.period = (self.period * 3 / 2).max(FIRST_PERIOD + latency * 8);
                 let until = now.plus(self.period);
-                self.phase = Phase::Reserving { until };
+                // A holder that has outlasted the period already is likely to do so again.
+                let long_held = self
+                    .holders
+                    .iter()
+                    .position(|(_, since)| now.since(*since) > self.period);
+                self.phase = long_held.map_or(Phase::Reserving { until }, |index| {
+                    Phase::Behind(refusal.holders[index].key_index)
+                });
             }
             Phase::Reserving { until } if now < until => {}
             Phase::Reserving { .. } | Phase::NotRefused => {

@@ -61,6 +61,7 @@ impl Grant {
             deadline,
             next_renewal,
             granted_at: timing.replied,
+            place: BootInstant::NEVER,
             hand_offs: (budget.left > 0).then(|| Box::new(budget)),
         };
         Self {

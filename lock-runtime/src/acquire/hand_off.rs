@@ -47,6 +47,7 @@ impl Waiters for WaitQueues {
                 deadline,
                 next_renewal: next_renewal(now, &options).min(renewal).min(now.plus(remaining / 4)),
                 granted_at: now,
+                place: BootInstant::NEVER,
                 hand_offs: Some(Box::new(HandOffBudget {
                     left: budget.left - 1,
                     ..*budget
@@ -60,6 +61,13 @@ impl Waiters for WaitQueues {
             queues.notify(id);
             true
         })
+    }
+
+    fn vacate(&self, lease: &LeaseInner) {
+        let now = lease.clock.now();
+        for key in lease.claim.keys.all() {
+            self.with(|queues| queues.vacancies.add(key.name().into(), lease.place, now));
+        }
     }
 
     fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor> {

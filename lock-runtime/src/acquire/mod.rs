@@ -14,6 +14,7 @@ mod polls;
 mod position;
 mod request;
 mod time_limits;
+mod vacancies;
 mod wait_queues;
 mod waiter_claim;
 

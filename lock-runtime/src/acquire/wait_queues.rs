@@ -2,7 +2,7 @@
 //!
 //! A queue is in arrival order. Only its first waiter polls the server and has a position there.
 //! The others sleep until they are first, or until there is room for them. In an overload, new
-//! calls take the places of those that give up (see [`Queues::give_up`]).
+//! calls take the places of those that give up (see [`Vacancies`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,9 +13,10 @@ use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::grant::Timing;
+use super::vacancies::Vacancies;
 use super::waiter_claim::WaiterClaim;
 use crate::backend::{Capabilities, OwnerToken};
-use crate::background::clock::BootInstant;
+use crate::background::clock::{BootInstant, Clock};
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::options::{LockMode, ResolvedOptions};
@@ -24,7 +25,7 @@ use crate::sync::Mutex;
 /// Numbers the calls in the order of their arrival.
 pub(super) type CallId = u64;
 
-/// A place in a queue: since when it has been taken, and which call took it first.
+/// A place in a queue: since when it has been taken, and which call has it now.
 type Place = (BootInstant, CallId);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,6 +87,7 @@ pub(super) struct Queues {
     pub(super) waiters: BTreeMap<CallId, Box<Waiter>>,
     /// The queues that have a waiter.
     pub(super) by_name: BTreeMap<QueueName, Queue>,
+    pub(super) vacancies: Vacancies,
     last_id: CallId,
     /// The calls to wake once the mutex is unlocked.
     changed: Vec<Arc<Notify>>,
@@ -97,6 +99,8 @@ pub(super) struct Waiter {
     pub(super) options: ResolvedOptions,
     pub(super) arrived: BootInstant,
     pub(super) queue: Option<(QueueName, Place)>,
+    /// True if the call has taken a vacancy at the front of its queue.
+    pub(super) has_skipped_queue: bool,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
     pub(super) is_woken: bool,
@@ -117,6 +121,17 @@ impl Waiter {
         }
     }
 
+    /// Returns the time of the place that becomes vacant if the call gives up.
+    ///
+    /// Readers need no vacancies, because they all fit, and a job comes back to its place. The
+    /// first place is passed on only once. Otherwise callers that give up sooner than any reply can
+    /// come would keep it forever.
+    pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
+        let (name, (since, _)) = self.queue.as_ref()?;
+        let keeps = name.mode == LockMode::Shared || !self.options.waited_before.is_zero() || self.has_skipped_queue;
+        (!keeps).then_some(*since)
+    }
+
     fn waiting_since(&self) -> BootInstant {
         self.arrived.minus(self.options.waited_before)
     }
@@ -129,10 +144,6 @@ impl Waiter {
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) calls: BTreeMap<Place, CallId>,
-    /// Set when a call gives up although it is first. It is the newest call at that time.
-    overloaded_after: Option<CallId>,
-    /// The last call that has inherited the first place.
-    first_heir: Option<CallId>,
     pub(super) last_reply: LastReply,
 }
 
@@ -190,53 +201,21 @@ impl Queues {
 
     /// Removes a call that ends without the lock. Drop the returned value after the mutex is
     /// unlocked.
-    pub(super) fn give_up(&mut self, id: CallId) -> Option<Box<Waiter>> {
-        let (name, place) = match self.waiters.get(&id)?.queue.clone() {
-            Some(queue) => queue,
-            None => return self.remove(id),
-        };
+    pub(super) fn give_up(&mut self, id: CallId, clock: Clock) -> Option<Box<Waiter>> {
+        let waiter = self.waiters.get(&id)?;
+        let (name, place) = (waiter.queue_name().cloned(), waiter.place_to_leave());
         let waiter = self.remove(id)?;
-        // A job comes back to its place.
-        if waiter.options.waited_before.is_zero() {
-            self.fill(&name, place, id);
+        let Some(name) = name else {
+            return Some(waiter);
+        };
+        if let Some(since) = place {
+            self.vacancies.add(Arc::clone(&name.lock), since, clock.now());
         }
         // The lock may be free, and the next call has not heard of that.
         if waiter.is_woken {
             self.wake(self.by_name.get(&name).and_then(Queue::first));
         }
         Some(waiter)
-    }
-
-    /// Gives a place that has become vacant to the newest call, if the queue is overloaded.
-    ///
-    /// In an overload the oldest calls are about to give up too, so every grant to them would be
-    /// wasted. This is adaptive LIFO (Maurer, "Fail at Scale", 2015), but no call has more calls
-    /// ahead of it than if the place's owner had stayed. Readers need no places, because they all
-    /// fit.
-    fn fill(&mut self, name: &QueueName, place: Place, leaver: CallId) -> Option<()> {
-        let queue = self.by_name.get_mut(name).filter(|_| name.mode != LockMode::Shared)?;
-        // The first place is passed on only once, or callers that give up sooner than any reply can
-        // come would keep it forever.
-        if queue.first_heir == Some(leaver) {
-            return None;
-        }
-        let is_first = place < *queue.calls.keys().next()?;
-        if is_first {
-            queue.overloaded_after.get_or_insert(self.last_id);
-        }
-        let (last, newest) = queue.calls.last_key_value().map(|(place, id)| (*place, *id))?;
-        let heir = self.waiters.get_mut(&newest)?;
-        // Calls that were waiting before the overload began keep their order.
-        if newest > queue.overloaded_after? && last > place && heir.claim.is_idle() {
-            queue.calls.remove(&last);
-            queue.calls.insert(place, newest);
-            heir.queue = Some((name.clone(), place));
-            if is_first {
-                queue.first_heir = Some(newest);
-            }
-            self.notify(newest);
-        }
-        Some(())
     }
 
     /// Removes and wakes the calls for which `which` returns true.
@@ -247,14 +226,21 @@ impl Queues {
         ids.into_iter().filter_map(|id| Some(*self.remove(id)?)).collect()
     }
 
-    /// Moves a call to the queue `name`, or out of its queue for `None`. Queues stay in arrival
-    /// order.
+    /// Moves a call to the queue `name`, or out of its queue for `None`. It takes a vacancy there,
+    /// or else the place of its arrival.
     pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
         let waiter = self.waiters.get_mut(&id);
         let Some(waiter) = waiter.filter(|waiter| waiter.queue_name() != name.as_ref()) else {
             return;
         };
-        let new = name.map(|name| (name, (waiter.waiting_since(), id)));
+        let new = name.map(|name| {
+            let own = waiter.waiting_since();
+            let vacancy = (name.mode != LockMode::Shared).then(|| self.vacancies.take(&name.lock, own));
+            let place = (vacancy.flatten().unwrap_or(own), id);
+            let first = self.by_name.get(&name).and_then(|queue| queue.calls.keys().next());
+            waiter.has_skipped_queue |= place.0 < own && first.is_none_or(|first| place < *first);
+            (name, place)
+        });
         if let Some((old, place)) = std::mem::replace(&mut waiter.queue, new.clone())
             && let Some(queue) = self.by_name.get_mut(&old)
         {

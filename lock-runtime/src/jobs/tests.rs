@@ -113,6 +113,9 @@ async fn worker_does_not_busy_poll_held_lock() {
     assert!(conflict.starts_with("lock `order` is held"), "{job:?}");
     assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
-    assert!(POLLS.load(Ordering::Relaxed) < 100, "the worker polls too often");
+    // The holder's age is wall-clock time, so with a paused clock the job is tried about every
+    // second.
+    let polls = POLLS.load(Ordering::Relaxed);
+    assert!(polls < 200, "the worker was polled {polls} times");
     worker.abort();
 }

@@ -33,6 +33,9 @@ pub(crate) trait Waiters: Send + Sync {
     /// Hands the lease off to the next waiter. Returns false if it must be released on the server.
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool;
 
+    /// Leaves the place of a call that was dropped during its body to a new call.
+    fn vacate(&self, lease: &LeaseInner);
+
     /// Wakes the waiters that may get the lock after `released`, a single-key claim, is released.
     /// Call this just before sending the release, so that their requests follow it.
     ///

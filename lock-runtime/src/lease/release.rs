@@ -7,6 +7,7 @@ use tokio::sync::Notify;
 use tokio::task::unconstrained;
 
 use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, Released, runtime_ended};
+use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::background::runtime::Task;
 use crate::background::thread_exit;
@@ -93,6 +94,10 @@ impl ActiveLeases {
             return None;
         }
         self.timer.remove(lease);
+        // If a lock passes quickly, the calls of an overload give up in their bodies instead.
+        if end == HoldEnd::Cancelled && lease.place != BootInstant::NEVER {
+            self.waiters.vacate(lease);
+        }
         // There is no need to read the clock: `start_release` has just checked the deadline.
         let lost = lease.recorded_loss();
         // The next waiter must not get a lock that may no longer exist, and only the server can

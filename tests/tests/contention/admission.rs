@@ -99,7 +99,7 @@ async fn call_with_higher_permit_limit_does_not_overtake_waiter() {
         first.release().await.unwrap();
         let _later = within(TIMEOUT, "the later call", later).await.unwrap();
         // The older call fits only if it was admitted first.
-        within(TIMEOUT, "the older call", older).await.unwrap();
+        drop(within(TIMEOUT, "the older call", older).await.unwrap());
     })
     .await;
 }

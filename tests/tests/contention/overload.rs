@@ -100,7 +100,7 @@ async fn new_calls_take_only_places_that_others_have_left() {
     let (locks, holder) = (fixture.manager(), hold(fixture.another_manager()).await);
     let begin = async || -> Waiter {
         let waiter = start_waiter(request(locks));
-        sleep(ms(1)).await;
+        sleep(ms(10)).await;
         waiter
     };
     let leave = async |waiter| {
@@ -108,14 +108,10 @@ async fn new_calls_take_only_places_that_others_have_left() {
         sleep(ms(1)).await;
     };
     let (first, second, third) = (begin().await, begin().await, begin().await);
-    let (patient, last) = (begin().await, begin().await);
-    // The calls that are waiting by now keep their order.
-    leave(first).await;
     leave(second).await;
     let (new, newest) = (begin().await, begin().await);
-    leave(third).await;
     drop(holder);
-    let order = assert_all_acquire(TIMEOUT, vec![newest, patient, last, new]).await;
+    let order = assert_all_acquire(TIMEOUT, vec![first, new, third, newest]).await;
     assert_eq!(order.entries(), [0, 1, 2, 3]);
 }
 

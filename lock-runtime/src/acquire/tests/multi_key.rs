@@ -226,7 +226,7 @@ fn waiter_reserves_free_keys_for_growing_periods() {
         key_index: *key_index,
         value: OwnerToken {
             since: *since,
-            ..OwnerToken::for_test(1, "owner")
+            ..OwnerToken::for_test((*since).into(), "owner")
         }
         .text(),
         ..StoredLock::unknown(None)
@@ -249,10 +249,17 @@ fn waiter_reserves_free_keys_for_growing_periods() {
     for (start, period) in [(0, 800), (1_000, 1_200), (3_000, 1_800)] {
         assert_eq!(refuse(&[(0, 7), (1, 8)], start), behind_b);
         let reserving = (WaitsFor::All, at(start + period));
-        assert_eq!(refuse(&[(0, 9)], start), reserving);
+        assert_eq!(refuse(&[(0, 10)], start), reserving);
         assert_eq!(refuse(&[(1, 8)], start + period - 1), reserving);
         assert_eq!(refuse(&[(1, 8)], start + period), behind_b);
     }
+    assert_eq!(refuse(&[(0, 11), (1, 8)], 5_000), behind_b);
+    let behind_a = (WaitsFor::Key(0), BootInstant::NEVER);
+    assert_eq!(
+        refuse(&[(0, 11)], 7_701),
+        behind_a,
+        "its holder has outlasted the next period"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -59,6 +59,8 @@ pub(crate) struct LeaseInner {
     /// this time.
     pub(crate) granted_at: BootInstant,
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
+    /// See [`NewLease::place`].
+    pub(crate) place: BootInstant,
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
@@ -174,6 +176,7 @@ impl LeaseInner {
             fence: grant.fence,
             granted_at: grant.granted_at,
             hand_offs: grant.hand_offs,
+            place: grant.place,
             metrics: options.metrics.granted(),
             options,
             context,
@@ -446,6 +449,9 @@ pub(crate) struct NewLease {
     pub(crate) granted_at: BootInstant,
     /// `None` allows no hand-off: the lease is released to the backend.
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
+    /// The time of the place in a wait queue that becomes vacant if the body is cancelled, or
+    /// `NEVER`.
+    pub(crate) place: BootInstant,
 }
 
 /// Limits how often a lease may be handed to waiters of this process.

@@ -31,6 +31,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
         next_renewal: next_renewal(now, &resolved.lease),
         granted_at: now,
         hand_offs: None,
+        place: crate::background::clock::BootInstant::NEVER,
     };
     LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }

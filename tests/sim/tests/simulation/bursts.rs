@@ -14,6 +14,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const RTT: Duration = ms(40);
+const LONG: Duration = ms(600_000);
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -483,4 +484,42 @@ async fn callers_that_give_up_within_one_round_trip_do_not_starve_patient_call()
         }
     })
     .await;
+}
+
+/// Returns how many bodies end while calls begin at `rate`, if each is dropped after `patience`.
+async fn served(managers: &[LockManager], rate: u32, body: Duration, patience: Duration) -> u32 {
+    let (ends, key) = (Cell::new(0), format!("{patience:?}"));
+    let call = |number: u32| {
+        let request = managers[number as usize % managers.len()].lock(key.clone());
+        timeout(
+            patience,
+            request.wait(LONG).run(async {
+                sleep(body).await;
+                ends.set(ends.get() + 1);
+            }),
+        )
+    };
+    poll_until(at_rate(rate, rate * 30, call), async {
+        sleep(ms(10_000)).await;
+        ends.set(0);
+        sleep(ms(10_000)).await;
+    })
+    .await;
+    ends.get()
+}
+
+async fn assert_third_is_served(managers: &[LockManager], rate: u32, body: Duration, patience: Duration) {
+    let (patient, dropped) = (
+        served(managers, rate, body, LONG).await,
+        served(managers, rate, body, patience).await,
+    );
+    println!("{dropped} bodies, and {patient} for patient callers");
+    assert!(dropped * 3 >= patient);
+}
+
+/// No call gives up while it waits, because the lock passes faster than calls arrive.
+#[tokio::test(start_paused = true)]
+async fn overloaded_lock_serves_callers_that_are_dropped_in_their_bodies() {
+    assert_third_is_served(&managers::<1>(ms(2)).await, 10, ms(200), ms(2_000)).await;
+    assert_third_is_served(&managers::<4>(ms(2)).await, 10, ms(200), ms(2_000)).await;
 }
