@@ -80,7 +80,10 @@ impl Observer {
                 }
             }
         }
-        for holder in &execution.after {
+        // One release can grant several permits. Their fencing tokens show in which order.
+        let mut holders: Vec<_> = execution.after.iter().collect();
+        holders.sort_by_cached_key(|holder| execution.fences_for(holder).map(|fences| fences.start));
+        for holder in holders {
             let Holder { lock, claim, .. } = holder;
             let is_new = !holds(&execution.before, lock, claim);
             match execution.fences_for(holder) {
