@@ -199,7 +199,7 @@ impl Execution {
 
     /// Returns the fencing tokens that this request issued to a holder. They are read from a
     /// published message, from the reply, or with Redlock from the server's counter.
-    fn fences_for(&self, Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
+    fn fences_for(&self, holder @ Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
         if !self.has_stored(claim, |key| key == lock || lock_of_holders(key).as_ref() == Some(lock)) {
             return None;
         }
@@ -212,7 +212,13 @@ impl Execution {
             }
             _ => None,
         });
-        published.or_else(|| fences_in(&self.reply, &self.writes).filter(|_| self.names(claim)))
+        let fences = published.or_else(|| fences_in(&self.reply, &self.writes).filter(|_| self.names(claim)))?;
+        // A reader or a permit gets one token. Any later ones went to the waiters behind it.
+        Some(if holder.is_shared {
+            fences.start..fences.start + 1
+        } else {
+            fences
+        })
     }
 }
 
