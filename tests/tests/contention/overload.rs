@@ -12,7 +12,7 @@ use lock_tests::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::support::{LONG, Waiter, assert_all_acquire, hold, ms, request, start_waiter};
+use crate::support::{LONG, assert_acquire_in_order, hold, ms, request, start_waiter};
 
 const PATIENCE: Duration = ms(1_000);
 
@@ -98,21 +98,17 @@ async fn overloaded_lock_in_memory_serves_callers_that_give_up() {
 async fn new_calls_take_only_places_that_others_have_left() {
     let fixture = Fixture::memory().await;
     let (locks, holder) = (fixture.manager(), hold(fixture.another_manager()).await);
-    let begin = async || -> Waiter {
-        let waiter = start_waiter(request(locks));
+    let mut waiters = Vec::new();
+    for _ in 0..3 {
+        waiters.push(start_waiter(request(locks)));
         sleep(ms(10)).await;
-        waiter
-    };
-    let leave = async |waiter| {
-        drop(waiter);
-        sleep(ms(1)).await;
-    };
-    let (first, second, third) = (begin().await, begin().await, begin().await);
-    leave(second).await;
-    let (new, newest) = (begin().await, begin().await);
+    }
+    drop(waiters.remove(1));
+    sleep(ms(1)).await;
+    waiters.insert(1, start_waiter(request(locks)));
+    waiters.push(start_waiter(request(locks)));
     drop(holder);
-    let order = assert_all_acquire(TIMEOUT, vec![first, new, third, newest]).await;
-    assert_eq!(order.entries(), [0, 1, 2, 3]);
+    assert_acquire_in_order(waiters).await;
 }
 
 #[tokio::test(start_paused = true)]
