@@ -94,7 +94,8 @@ async fn calls_on_held_lock_run_later_in_order() {
     worker.await.unwrap().unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+/// Uses the real clock, because the backoff depends on the holder's age, which is wall-clock time.
+#[tokio::test]
 async fn worker_does_not_busy_poll_held_lock() {
     static POLLS: AtomicU32 = AtomicU32::new(0);
     let locks = LockManager::in_memory();
@@ -113,9 +114,7 @@ async fn worker_does_not_busy_poll_held_lock() {
     assert!(conflict.starts_with("lock `order` is held"), "{job:?}");
     assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
-    // The holder's age is wall-clock time, so with a paused clock the job is tried about every
-    // second.
     let polls = POLLS.load(Ordering::Relaxed);
-    assert!(polls < 200, "the worker was polled {polls} times");
+    assert!(polls < 100, "the worker was polled {polls} times");
     worker.abort();
 }
