@@ -12,7 +12,7 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 22] = [
+pub(crate) const OPTIONS: [&str; 23] = [
     "key",
     "keys",
     "ttl",
@@ -25,6 +25,7 @@ pub(crate) const OPTIONS: [&str; 22] = [
     "fingerprint",
     "delay",
     "attempts",
+    "coalesce",
     "formerly",
     "renew",
     "max_hold",
@@ -55,6 +56,7 @@ pub(crate) struct Args {
     pub(crate) fingerprint: Option<Given<Expr>>,
     pub(crate) delay: Option<Given<Time>>,
     pub(crate) attempts: Option<Given<u32>>,
+    pub(crate) coalesce: Option<Given<bool>>,
     pub(crate) formerly: Option<Given<Vec<LitStr>>>,
     pub(crate) renew: Option<Given<Renew>>,
     pub(crate) max_hold: Option<Given<Time>>,
@@ -212,6 +214,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "fingerprint" => args.fingerprint = given(name, value, option_value::bytes, errors),
         "delay" => args.delay = given(name, value, option_value::duration, errors),
         "attempts" => args.attempts = given(name, value, option_value::attempts, errors),
+        "coalesce" => args.coalesce = given(name, value, option_value::flag, errors),
         "formerly" => args.formerly = given(name, value, option_value::texts, errors),
         "renew" => args.renew = given(name, value, option_value::renew, errors),
         "max_hold" => args.max_hold = given(name, value, option_value::duration, errors),
@@ -301,7 +304,7 @@ mod tests {
         let args = good(quote! {
             key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
             fingerprint = body, delay = "4s", attempts = 5,
-            formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
+            coalesce, formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
         });
         assert!(matches!(args.keys.as_slice(), [Key::Template(text)] if text.value() == "k"));

@@ -154,7 +154,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
                 format!("has no effect with {written}, which never waits"),
                 "write `on_conflict = \"retry\"`",
             ),
-            "delay" | "attempts" => (
+            "delay" | "attempts" | "coalesce" => (
                 Policy::Queue,
                 format!("only applies to queued jobs, so it has no effect with {written}"),
                 "write `on_conflict = \"queue\"`",
@@ -468,6 +468,7 @@ mod tests {
             (quote!(key = "k", once = "1h", shared), "others get its result"),
             (quote!(key = "k", once = "1h", permits = 2), "others get its result"),
             (quote!(key = "k", once = "1h", reentrant), "nested call"),
+            (quote!(key = "k", coalesce), "write `on_conflict = \"queue\"`"),
             (
                 quote!(key = "k", once = "1h", on_conflict = "queue"),
                 "has no result to cache",

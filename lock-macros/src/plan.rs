@@ -77,6 +77,7 @@ pub(crate) struct QueuePlan {
     pub(crate) policy_span: Span,
     pub(crate) delay: Time,
     pub(crate) attempts: u32,
+    pub(crate) coalesce: bool,
     pub(crate) formerly: Vec<LitStr>,
     /// All parameters, in the order of the signature.
     pub(crate) arguments: Vec<Argument>,

@@ -41,6 +41,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
     });
     let parameter_names = (0..queue.arguments.len()).map(parameter);
     let formerly = former_paths(queue);
+    let coalesce = queue.coalesce.then(|| quote_spanned!(mixed_site()=> .coalesce()));
     let path = function_path(&item.sig.ident);
     let delay = constant(queue.delay.constant().unwrap_or(DELAY));
     let attempts = Literal::u32_unsuffixed(queue.attempts);
@@ -53,7 +54,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
             #attempts,
             &[#(&#parameter_names),*],
             distributed_lock_run,
-        )#formerly;
+        )#coalesce #formerly;
         #run_function
         #private::queue::submit! { #private::queue::Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
     }

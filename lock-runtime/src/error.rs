@@ -305,7 +305,7 @@ fn invalid_url(part: &str) -> String {
 fn invalid_option(option: &str) -> String {
     match option {
         "tie" => "cannot tie the transaction".to_owned(),
-        "commit_with" | "with_result" | "PreparedJob::new" => format!("invalid call to `{option}`"),
+        "commit_with" | "with_result" | "enqueue" | "PreparedJob::new" => format!("invalid call to `{option}`"),
         _ => format!("invalid lock option `{option}`"),
     }
 }
@@ -579,6 +579,16 @@ impl fmt::Display for LostReason {
             Self::Shutdown => "the manager was shut down",
         })
     }
+}
+
+/// Shortens the error of a job to what the server should keep.
+pub(crate) fn storable(text: &str) -> String {
+    const MAX_BYTES: usize = 4 * 1024;
+    if text.len() <= MAX_BYTES {
+        return text.to_owned();
+    }
+    let end = (0..=MAX_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+    format!("{}…", &text[..end])
 }
 
 /// Returns the message followed by its source chain, skipping sources whose text is already

@@ -61,6 +61,7 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
         policy_span: policy_token.map_or_else(Span::call_site, |tree| tree.span()),
         delay: delay.unwrap_or(Time::Constant(DELAY)),
         attempts: args.attempts.as_ref().map_or(ATTEMPTS, |given| given.value),
+        coalesce: args.coalesce.as_ref().is_some_and(|given| given.value),
         formerly: former_paths(args, errors),
         arguments,
     })

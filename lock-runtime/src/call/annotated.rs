@@ -443,8 +443,20 @@ impl<R> Call<R> {
     }
 }
 
+#[cfg(feature = "queue")]
+tokio::task_local! {
+    /// Set while `enqueue` polls a future. If that is by mistake the future of a function without
+    /// `on_conflict = "queue"`, its body must not run.
+    pub(crate) static CAPTURING: ();
+}
+
 fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
     let key = key.key();
+    #[cfg(feature = "queue")]
+    if CAPTURING.try_with(|()| ()).is_ok() {
+        let reason = "only a function with `on_conflict = \"queue\"` can be enqueued";
+        return Err(LockError::invalid_option(Some(&key), "enqueue", reason));
+    }
     match manager.map(AnyManager::manager).or_else(LockManager::current) {
         Some(manager) => Ok((key, manager)),
         None => Err(key.check().err().unwrap_or(LockError::NoManager { key: Some(key) })),

@@ -94,6 +94,12 @@ pub(crate) fn object<'a, V: std::fmt::Display>(fields: impl IntoIterator<Item = 
     format!("{{{}}}", fields.into_iter().map(field).collect::<Vec<_>>().join(","))
 }
 
+/// Returns the SHA-256 hash of `bytes`, in hexadecimal.
+pub(crate) fn sha256(bytes: &[u8]) -> String {
+    let hash = hmac_sha256::Hash::hash(bytes);
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 fn is_ron(text: &str) -> bool {
     let rest = text.strip_prefix("{\"").and_then(|rest| rest.strip_prefix(RON_FIELD));
     rest.is_some_and(|rest| rest.starts_with("\":"))

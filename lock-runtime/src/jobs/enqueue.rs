@@ -1,4 +1,5 @@
-//! Enqueues a job when a call finds its lock held, or when earlier jobs are waiting for its key.
+//! Enqueues a job: on request, when a call finds its lock held, or when earlier jobs are waiting
+//! for its key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,9 +7,9 @@ use std::time::Duration;
 
 use tokio_util::task::TaskTracker;
 
-use super::arguments::{Arguments, Stored};
+use super::arguments::Stored;
+use super::captured_call::CapturedCall;
 use super::payload::Payload;
-use super::registry::Function;
 use super::store_client::JobStoreClient;
 use super::{Ticket, telemetry};
 use crate::backend::Applied;
@@ -42,53 +43,58 @@ pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
     }))
 }
 
+pub(super) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
+    let mut call = call?;
+    enqueue(&call.take_manager()?, call, FirstAttempt::AfterDelay).await
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum FirstAttempt {
+    AtOnce,
+    /// Or earlier, when the lock is released.
+    AfterDelay,
+}
+
 /// Enqueues a job, and returns its ticket once the backend has confirmed it.
 ///
 /// The ticket is generated before the first request, so that a retry does not enqueue the job
 /// twice. If this future is dropped or the request times out, a background request withdraws the
-/// job.
+/// job. With `coalesce` it stays, because other calls may already rely on it.
 pub(super) async fn enqueue(
     manager: &LockManager,
-    key: Key,
-    function: &'static Function,
-    delay: Option<Duration>,
-    arguments: Arguments,
+    call: CapturedCall,
+    first: FirstAttempt,
 ) -> Result<Ticket, LockError> {
-    let client = JobStoreClient::new(manager, Some(&key))?;
-    let job = Arc::new(new_job(manager, &key, function, delay, arguments)?);
-    let ticket = Ticket(job.id);
+    let (client, function) = (JobStoreClient::new(manager, Some(&call.key))?, call.function);
+    let (key, mut job) = new_job(manager, call)?;
+    job.is_due = first == FirstAttempt::AtOnce;
+    let (ticket, job) = (Ticket(job.id), Arc::new(job));
     let mut pending = PendingEnqueue {
         client: &client,
         ticket,
-        has_reply: false,
+        must_withdraw: !function.coalesces,
     };
     let request = client.request_for_call(move |store, timeout| {
         let job = Arc::clone(&job);
         Box::pin(async move { store.enqueue(&job, timeout).await })
     });
     let reply = request.await;
-    // Leave `has_reply` false if the request failed but may have stored the job. Dropping `pending`
-    // then withdraws the job.
-    pending.has_reply = !matches!(&reply, Err(failure) if failure.applied != Applied::No);
+    // A request that has failed may still have stored the job.
+    pending.must_withdraw &= matches!(&reply, Err(failure) if failure.applied != Applied::No);
     match reply {
         Ok(EnqueueReply::Stored) => {
             telemetry::stored(&key, manager.0.context.redact_keys, function.path, ticket);
             Ok(ticket)
         }
+        Ok(EnqueueReply::Coalesced(id)) => Ok(Ticket(id)),
         Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
         Err(failure) => Err(client.error(Some(key), failure)),
     }
 }
 
-pub(super) fn new_job(
-    manager: &LockManager,
-    key: &Key,
-    function: &'static Function,
-    delay: Option<Duration>,
-    arguments: Arguments,
-) -> Result<NewJob, LockError> {
-    let settings = &manager.0.context.queue;
-    let arguments = arguments.0.map_err(|unstorable| LockError::Unstorable {
+pub(super) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
+    let (settings, key, function) = (&manager.0.context.queue, call.key, call.function);
+    let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
         key: key.clone(),
         argument: unstorable.name,
         source: unstorable.error,
@@ -102,36 +108,39 @@ pub(super) fn new_job(
         arguments: Stored(arguments),
         trace,
     };
-    let payload = payload.encode();
+    let (digest, payload) = (function.coalesces.then(|| payload.digest()), payload.encode());
     if payload.len() > settings.max_payload_bytes {
         return Err(LockError::JobTooLarge {
-            key: key.clone(),
+            key,
             bytes: payload.len(),
             limit: settings.max_payload_bytes,
         });
     }
-    Ok(NewJob {
+    let job = NewJob {
         id: Ticket::random().0,
         group: key.as_str().to_owned(),
         payload,
         // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
         // zero when it is doubled for each retry.
-        delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
+        delay: call.delay.max(Duration::from_millis(1)),
+        is_due: false,
+        digest,
         max_attempts: function.attempts,
         limit: settings.max_jobs,
-    })
+    };
+    Ok((key, job))
 }
 
 /// Withdraws the job if this guard is dropped before the backend has replied.
 struct PendingEnqueue<'a> {
     client: &'a JobStoreClient,
     ticket: Ticket,
-    has_reply: bool,
+    must_withdraw: bool,
 }
 
 impl Drop for PendingEnqueue<'_> {
     fn drop(&mut self) {
-        if self.has_reply {
+        if !self.must_withdraw {
             return;
         }
         let (Ticket(id), context) = (self.ticket, Arc::clone(&self.client.context));

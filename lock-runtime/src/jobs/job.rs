@@ -239,8 +239,8 @@ impl Job {
         self.record.cause.as_deref().map(FailureReason::of)
     }
 
-    /// Returns the error of the last attempt. In the state [`JobState::Unsupported`], returns a
-    /// text that explains why the worker could not run the job.
+    /// Returns the error of the last attempt, or the reason why a worker could not start the job. A
+    /// held lock is no error; [`inspect`](crate::LockManager::inspect) tells who holds it.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()

@@ -1,11 +1,11 @@
-//! Jobs: calls with `on_conflict = "queue"` that found their lock held, and that a worker runs
-//! later.
+//! Jobs: calls with `on_conflict = "queue"` that a worker runs later.
 //!
-//! A [`Worker`] runs them, and a [`Queue`] lists, cancels and retries them.
+//! A [`Worker`] runs them, and a [`Queue`] enqueues, lists, cancels and retries them.
 //! [`guide::jobs`](crate::guide::jobs) has a complete example.
 
 mod arguments;
 mod attempt;
+mod captured_call;
 mod enqueue;
 mod job;
 mod job_lease;

@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::arguments::Stored;
-use crate::encoding::{Fields, field, object};
+use crate::encoding::{Fields, field, object, sha256};
 
 const VERSION: u64 = 1;
 
@@ -41,6 +42,11 @@ impl Payload {
         object(fields.into_iter().chain(trace))
     }
 
+    /// Returns a hash of the function and its arguments. The trace context does not count.
+    pub(super) fn digest(&self) -> String {
+        sha256(format!("{} {}", self.function, with_sorted_objects(&self.arguments.to_json())).as_bytes())
+    }
+
     pub(super) fn decode(text: &str) -> Result<Self, Undecodable> {
         let broken = |reason: &str| Err(Undecodable::Broken(reason.to_owned()));
         let payload: Fields = serde_json::from_str(text)
@@ -69,6 +75,22 @@ impl Payload {
             arguments: Stored(arguments),
             trace: field(&payload, "trace").unwrap_or_default(),
         })
+    }
+}
+
+/// Sorts the entries of all objects in `json`, because equal hash maps iterate in different orders.
+fn with_sorted_objects(json: &str) -> String {
+    if let Ok(fields) = serde_json::from_str::<Fields>(json) {
+        object(
+            fields
+                .iter()
+                .map(|(name, value)| (&**name, with_sorted_objects(value.get()))),
+        )
+    } else if let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json) {
+        let items: Vec<_> = items.iter().map(|item| with_sorted_objects(item.get())).collect();
+        format!("[{}]", items.join(","))
+    } else {
+        json.to_owned()
     }
 }
 

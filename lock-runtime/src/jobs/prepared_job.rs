@@ -1,25 +1,17 @@
 //! `PreparedJob`: a job that is enqueued inside the user's PostgreSQL transaction.
 
-use std::cell::Cell;
 use std::fmt;
-use std::pin::pin;
-use std::task::{Context, Waker};
 
-use super::{Queued, Ticket};
-use crate::backend::job_store::NewJob;
+use super::captured_call::capture;
+use super::{Queued, Ticket, enqueue};
 use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
-
-tokio::task_local! {
-    /// Receives the job from the annotated function that `PreparedJob::new` is polling.
-    static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
-}
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
 /// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
-/// the job is never enqueued. [`guide::protecting_data`](crate::guide::protecting_data) has an
-/// example.
+/// the job is never enqueued. `coalesce` does not apply: the statement always adds a job.
+/// [`guide::protecting_data`](crate::guide::protecting_data) has an example.
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
@@ -64,11 +56,15 @@ impl PreparedJob {
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
     ///   [`LockError::JobTooLarge`], as for every job.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
-        let prepared = PREPARED.sync_scope(Cell::new(None), || {
-            let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
-            PREPARED.with(Cell::take).filter(|_| has_ended)
-        });
-        prepared.unwrap_or_else(|| Err(not_one_call()))
+        let mut call = capture("PreparedJob::new", call)?;
+        let manager = call.take_manager()?;
+        manager.0.context.add_namespace(&mut call.key)?;
+        manager.0.context.capabilities.require_transactions(&call.key)?;
+        let (key, job) = enqueue::new_job(&manager, call)?;
+        Ok(Self {
+            value: json::encode(&jobs::enqueue_request(key.namespace(), &job)),
+            ticket: Ticket(job.id),
+        })
     }
 
     /// Returns the encoded job, to bind to `$1` in [`PreparedJob::SQL`].
@@ -83,13 +79,6 @@ impl PreparedJob {
     pub fn ticket(&self) -> Ticket {
         self.ticket
     }
-
-    pub(super) fn of_job(namespace: &str, job: &NewJob) -> Self {
-        Self {
-            value: json::encode(&jobs::enqueue_request(namespace, job)),
-            ticket: Ticket(job.id),
-        }
-    }
 }
 
 // `Debug` is implemented by hand to omit the arguments, which may be secret.
@@ -99,30 +88,4 @@ impl fmt::Debug for PreparedJob {
             .field("ticket", &self.ticket)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns true if [`PreparedJob::new`] is polling the current future. The annotated function must
-/// then prepare a job instead of acquiring its lock.
-pub(super) fn is_wanted() -> bool {
-    PREPARED.try_with(|_| ()).is_ok()
-}
-
-/// Stores `prepared` in `PREPARED`, where [`PreparedJob::new`] picks it up. If an earlier call has
-/// already filled that slot, stores an error instead.
-///
-/// Returns the ticket that the annotated function needs for its return value: the job's ticket, or
-/// a random one if `prepared` is an error. Panics unless [`is_wanted`] is true.
-pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
-    let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
-    PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));
-    ticket
-}
-
-fn not_one_call() -> LockError {
-    LockError::invalid_option(
-        None,
-        "PreparedJob::new",
-        "expected one call to a function with `on_conflict = \"queue\"` and no other `.await`, as in \
-         `PreparedJob::new(send_mail(id))`",
-    )
 }

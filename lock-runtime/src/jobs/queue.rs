@@ -1,14 +1,17 @@
-//! `Queue`: lists, counts, cancels and retries jobs.
+//! `Queue`: enqueues, lists, counts, cancels and retries jobs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::Ticket;
+use super::captured_call::capture;
+use super::enqueue::{FirstAttempt, enqueue};
 use super::job::{FailureReason, Job, JobOutcome};
 use super::store_client::{JobStoreClient, StoreRequest};
+use super::{Queued, Ticket};
 use crate::backend::SubscribeTo;
 use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::duration::millis;
@@ -22,7 +25,7 @@ const MAX_LISTED: u32 = 1_000;
 /// has ended can be lost.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Lists, counts, cancels and retries the jobs in a manager's namespace. Returned by
+/// Enqueues, lists, counts, cancels and retries the jobs in a manager's namespace. Returned by
 /// [`LockManager::queue`].
 ///
 /// On Redis, no method gets slower as the queue grows. On PostgreSQL, the time of `counts` can grow
@@ -74,6 +77,57 @@ impl LockManager {
 }
 
 impl Queue {
+    /// Enqueues a call of a function with `on_conflict = "queue"`, even if its lock is free.
+    /// Returns the job's ticket once the server has stored the job.
+    ///
+    /// Pass the function's future directly, without `.await`. Its body does not run here, but code
+    /// that you wrap around the function does. The job runs after the earlier jobs for its key, and
+    /// its first attempt does not wait for `delay`. With `coalesce`, the ticket may be that of an
+    /// earlier call.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, distributed_lock};
+    ///
+    /// #[distributed_lock(key = "order:<order>", on_conflict = "queue")]
+    /// async fn apply(order: u64, event: String) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), LockError> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let ticket = locks.queue().enqueue(apply(7, "paid".to_owned())).await?;
+    /// assert!(locks.queue().get(ticket).await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidOption`] unless `call` is one call of a function with
+    ///   `on_conflict = "queue"`, or if the function's option `manager` is another manager.
+    /// - [`LockError::QueueFull`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
+    ///   [`LockError::JobTooLarge`], as for every job.
+    /// - The errors of [`Queue`]. After [`LockError::Unavailable`], the job may still run.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the job is withdrawn, unless a worker already has it or the
+    /// function has `coalesce`.
+    pub async fn enqueue<T: Queued, E>(&self, call: impl Future<Output = Result<T, E>>) -> Result<Ticket, LockError> {
+        let mut call = capture("enqueue", call)?;
+        self.manager.0.context.add_namespace(&mut call.key)?;
+        if call
+            .manager
+            .as_ref()
+            .is_some_and(|own| !Arc::ptr_eq(&own.0, &self.manager.0))
+        {
+            let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
+            return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
+        }
+        enqueue(&self.manager, call, FirstAttempt::AtOnce).await
+    }
+
     /// Returns the number of jobs in each state.
     ///
     /// ```

@@ -23,6 +23,7 @@ pub struct Function {
     formerly: &'static [&'static str],
     pub(super) delay: Duration,
     pub(super) attempts: u32,
+    pub(super) coalesces: bool,
     inputs: &'static [&'static dyn Input],
     pub(super) run: fn(JobRun) -> Running,
 }
@@ -42,9 +43,17 @@ impl Function {
             formerly: &[],
             delay,
             attempts,
+            coalesces: false,
             inputs,
             run,
         }
+    }
+
+    /// Sets the option `coalesce`.
+    #[must_use]
+    pub const fn coalesce(mut self) -> Self {
+        self.coalesces = true;
+        self
     }
 
     /// Sets the option `formerly`. Jobs that were enqueued under these paths run this function.

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use super::arguments::Arguments;
 use super::attempt::{JobRun, RunReport};
-use super::enqueue;
-#[cfg(feature = "postgres")]
-use super::prepared_job::{self, PreparedJob};
+use super::captured_call::{self, CapturedCall};
 use super::registry::Function;
 use super::return_type::QueueReturns;
+use super::{Ticket, enqueue};
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::key_template::ManagerRef;
 use crate::call::return_type::Returns;
@@ -92,8 +91,8 @@ impl<R> JobCall<R> {
     }
 
     async fn try_enter(&mut self) -> Result<Entered<R>, LockError> {
-        #[cfg(feature = "postgres")]
-        if prepared_job::is_wanted() {
+        if captured_call::is_wanted() {
+            self.taken = self.inner.requested_key().cloned();
             return Ok(Entered::Taken);
         }
         self.check_delay()?;
@@ -157,14 +156,15 @@ impl<R> JobCall<R> {
         Ok(())
     }
 
-    #[cfg(feature = "postgres")]
-    fn prepare(&mut self, arguments: Arguments) -> Result<PreparedJob, LockError> {
+    fn capture(&mut self, arguments: Arguments) -> Result<CapturedCall, LockError> {
         self.check_delay()?;
-        let (mut key, manager) = self.inner.take_key()?;
-        manager.0.context.add_namespace(&mut key)?;
-        manager.0.context.capabilities.require_transactions(&key)?;
-        let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
-        Ok(PreparedJob::of_job(key.namespace(), &job))
+        Ok(CapturedCall {
+            manager: self.manager.take(),
+            key: self.taken.take().unwrap_or_else(Key::empty),
+            function: self.function,
+            delay: self.delay.unwrap_or(self.function.delay),
+            arguments,
+        })
     }
 
     /// Runs `body` while the call holds the lock.
@@ -181,18 +181,13 @@ impl<R> JobCall<R> {
     /// Enqueues the call as a job. Returns what the annotated function must return: a value built
     /// from the job's ticket, or the error.
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
-        #[cfg(feature = "postgres")]
-        if prepared_job::is_wanted() {
-            let ticket = prepared_job::finish(self.prepare(arguments));
-            return BodyOutcome::Refused((self.returns.queued)(ticket));
+        let call = self.capture(arguments);
+        if captured_call::is_wanted() {
+            captured_call::finish(call);
+            // Nobody reads this output.
+            return BodyOutcome::Refused((self.returns.queued)(Ticket::random()));
         }
-        let manager = self.manager.take().or_else(LockManager::current);
-        let stored = match (manager, self.taken.take()) {
-            (Some(manager), Some(key)) => {
-                Box::pin(enqueue::enqueue(&manager, key, self.function, self.delay, arguments)).await
-            }
-            (_, key) => Err(LockError::NoManager { key }),
-        };
+        let stored = Box::pin(enqueue::after_conflict(call)).await;
         BodyOutcome::Refused(match stored {
             Ok(ticket) => (self.returns.queued)(ticket),
             Err(error) => (self.returns.refused)(error),

@@ -16,8 +16,7 @@ use crate::manager::LockManager;
 use crate::telemetry::shown;
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
-    debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held or earlier jobs are \
-        unfinished");
+    debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
 }
 
 pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
@@ -85,7 +84,7 @@ pub(super) fn run_settled(
             "handed back"
         }
         (_, JobResult::Postponed { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job could not start, and will be \
+            debug!(%ticket, delay_ms = millis(*delay), error = error.as_deref().map(shown_error), "job could not start, and will be \
                 retried");
             "again"
         }

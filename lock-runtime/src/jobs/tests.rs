@@ -109,9 +109,7 @@ async fn worker_does_not_busy_poll_held_lock() {
     let worker = tokio::spawn(locks.worker().state(log.clone()).run_until(stop));
     tokio::time::sleep(Duration::from_secs(10)).await;
     let job = locks.queue().get(ticket).await.unwrap().unwrap();
-    let (waited, conflict) = job.last_error().unwrap().split_once(": ").unwrap();
-    assert!(waited.starts_with("gave up after"), "{job:?}");
-    assert!(conflict.starts_with("lock `order` is held"), "{job:?}");
+    assert_eq!(job.last_error(), None);
     assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
     let polls = POLLS.load(Ordering::Relaxed);

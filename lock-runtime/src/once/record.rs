@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
 
 use crate::duration::millis;
-use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
+use crate::encoding::{EncodingError, Fields, ReadBack, field, object, sha256};
 use crate::error::{LockError, OtherFunction};
 use crate::key::Key;
 use crate::sync::Mutex;
@@ -30,8 +30,7 @@ pub struct Fingerprint(Box<str>);
 
 /// Hashes the user's `fingerprint = …` value.
 pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
-    let hash = hmac_sha256::Hash::hash(request.as_ref());
-    Fingerprint(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+    Fingerprint(sha256(request.as_ref()).into())
 }
 
 #[derive(Clone, Copy)]

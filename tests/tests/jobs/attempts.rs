@@ -178,11 +178,9 @@ async fn job_blocked_by_held_lock_uses_no_attempt() {
         let guard = hold(fixture.another_manager(), 7).await;
         let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
         let worker = shop.work(locks);
-        let is_postponed = async || {
-            let job = get_job(locks, ticket).await;
-            job.last_error().is_some_and(|error| error.contains("order:7")) && job.attempts_made() == 0
-        };
-        eventually("the job is postponed", TIMEOUT, is_postponed).await;
+        crate::support::until_postponed(locks, ticket).await;
+        let job = get_job(locks, ticket).await;
+        assert_eq!((job.attempts_made(), job.last_error()), (0, None));
         guard.release().await.unwrap();
         assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
         worker.stop().await;

@@ -26,6 +26,11 @@ impl Child {
         Child::start(&arguments)
     }
 
+    /// Starts a process that receives webhooks for order 1. It acknowledges each with a line.
+    pub(crate) fn receive(url: &str, record: &RedisServer, namespace: &str, names: &[&str]) -> Child {
+        Child::start(&[&["receive", url, &record.url(), namespace, "1"], names].concat())
+    }
+
     /// Starts a worker process.
     pub(crate) fn work(url: &str, record: &RedisServer, namespace: &str) -> Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])

@@ -256,3 +256,45 @@ fn two_workers_rerun_each_job_of_killed_worker_once() {
     }
     survivors.into_iter().for_each(Child::finish);
 }
+
+#[test]
+fn acknowledged_webhooks_are_applied_in_order_although_processes_are_killed() {
+    let (redis, database) = (RedisServer::start(), lock_test_postgres::TestDatabase::new());
+    let servers = [("on-redis:", redis.url()), ("on-postgres:", database.url())];
+    in_parallel(&servers, |(namespace, url)| {
+        let mut acknowledged = Vec::new();
+        for round in 0..4 {
+            let names: Vec<_> = (0..50).map(|number| format!("{round}.{number:02}")).collect();
+            let mut worker = Child::work_gated(url, &redis, namespace);
+            let mut receiver = Child::receive(
+                url,
+                &redis,
+                namespace,
+                &Vec::from_iter(names.iter().map(String::as_str)),
+            );
+            for name in &names[..5] {
+                assert!(receiver.line().starts_with("stored "));
+                acknowledged.push(name.clone());
+            }
+            receiver.kill();
+            // The worker applies one event, and is killed in the middle of the next.
+            assert!(worker.line().starts_with("begins "));
+            worker.open_gate();
+            assert!(worker.line().starts_with("ends "));
+            assert!(worker.line().starts_with("begins "));
+            worker.kill();
+        }
+        let worker = Child::work(url, &redis, namespace);
+        eventually_blocking("the last event is applied", TIMEOUT, || {
+            times_recorded(&redis, namespace, "ends 3.04") > 0
+        });
+        worker.finish();
+        let lines = record(&redis, namespace);
+        let applied: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("ends ")).collect();
+        assert!(applied.is_sorted(), "{applied:?}");
+        assert!(
+            acknowledged.iter().all(|name| applied.contains(&&**name)),
+            "{applied:?}"
+        );
+    });
+}

@@ -13,6 +13,8 @@
 mod admin;
 mod attempts;
 mod child;
+mod coalesce;
+mod enqueue_method;
 mod enqueuing;
 mod eviction;
 mod exclusion;

@@ -376,10 +376,15 @@ pub(crate) fn assert_exclusive(shop: &Shop) {
     assert_eq!(violations, [""; 0]);
 }
 
-/// Waits until a worker has postponed the job because its lock is held.
+/// Waits until a worker has postponed the job, because of an error or a held lock. A worker waits a
+/// second for the lock, so the job's `delay` must be shorter than that.
 pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
-    let has_error = async || get_job(locks, ticket).await.last_error().is_some();
-    eventually("a worker has found the lock held", TIMEOUT, has_error).await;
+    eventually("a worker has postponed the job", TIMEOUT, async || {
+        let job = get_job(locks, ticket).await;
+        let is_later = |next| next > job.stored_at() + ms(1_000) && next < job.stored_at() + ms(600_000);
+        job.last_error().is_some() || job.next_attempt_at().is_some_and(is_later)
+    })
+    .await;
 }
 
 /// Makes `call` while the lock `key` is held, releases the lock, and returns the job's ticket.

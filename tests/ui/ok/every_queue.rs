@@ -22,7 +22,7 @@ async fn plain(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "order", on_conflict = "queue", delay = "250ms", attempts = 1)]
+#[distributed_lock(key = "order", on_conflict = "queue", delay = "250ms", attempts = 1, coalesce)]
 async fn nothing_is_stored() -> Result<Outcome<u8>, LockError> {
     Ok(Outcome::Done(1))
 }

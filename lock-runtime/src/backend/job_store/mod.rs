@@ -60,8 +60,13 @@ pub(crate) struct NewJob {
     /// The key of the lock.
     pub(crate) group: String,
     pub(crate) payload: String,
-    /// The delay before the first attempt. Retries back off exponentially from this value.
+    /// The delay before the first attempt, unless the job `is_due`. Retries back off exponentially
+    /// from this value.
     pub(crate) delay: Duration,
+    pub(crate) is_due: bool,
+    /// With `coalesce`, a hash of the function and its arguments. The store keeps it until the job
+    /// first [starts](JobStore::start).
+    pub(crate) digest: Option<String>,
     pub(crate) max_attempts: u32,
     /// The job is rejected if the store already has this many jobs, not counting dead ones.
     pub(crate) limit: u64,
@@ -71,6 +76,8 @@ pub(crate) struct NewJob {
 pub(crate) enum EnqueueReply {
     /// The job was enqueued by this request or an earlier one.
     Stored,
+    /// No job was added, because this job, the last of the group, has the same digest.
+    Coalesced(Uuid),
     /// The queue is full. Contains the number of jobs.
     Full(u64),
 }
@@ -183,10 +190,12 @@ pub(crate) enum JobResult {
     },
     /// The body did not run, because its lock was held or the backend was unavailable. Like
     /// `Retry`, but does not count as an attempt.
+    ///
+    /// A held lock is no `error`. The job then has none, unless a run has failed or crashed.
     Postponed {
         delay: Duration,
         for_lock: bool,
-        error: String,
+        error: Option<String>,
     },
     /// The worker cannot run the job. Does not count as an attempt.
     Unsupported { cause: String, error: String },
@@ -329,6 +338,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     }
 
     /// Adds a job behind the other jobs that need the same lock.
+    ///
+    /// A coalesced request leaves no trace. If it is sent again, it counts as one more equal call.
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.

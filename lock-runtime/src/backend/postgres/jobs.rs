@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, TryFutureExt};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use uuid::Uuid;
 
 use super::Database;
@@ -83,8 +84,11 @@ impl JobStore for PostgresJobStore {
     }
 
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> Reply<EnqueueReply> {
-        let limit = self.change(Request::enqueue(job), timeout);
-        Box::pin(limit.map_ok(|limit: Option<u64>| limit.map_or(EnqueueReply::Stored, EnqueueReply::Full)))
+        read(self.change(Request::enqueue(job), timeout), |reply| match reply {
+            Value::Null => Some(EnqueueReply::Stored),
+            Value::String(id) => id.parse().ok().map(EnqueueReply::Coalesced),
+            count => count.as_u64().map(EnqueueReply::Full),
+        })
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {

@@ -19,7 +19,7 @@ use super::lock_watches::LockWatches;
 use crate::backend::job_store::{
     JobResult, LeasedJob, MAX_RETRY_DELAY, MAX_UNSUPPORTED_TIME, SettleReply, retry_delay,
 };
-use crate::error::{LockError, LostReason};
+use crate::error::{LockError, LostReason, storable};
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 
@@ -30,6 +30,8 @@ const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 /// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
 /// worker has died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
+const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an earlier run; a \
+    worker runs only one such job at a time";
 
 pub(super) struct WorkerContext {
     pub(super) manager: LockManager,
@@ -70,9 +72,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let after = AfterRun::settled(JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
-            error: "this job may have crashed a worker, because its `job_ttl` expired in an earlier run; a worker \
-                runs only one such job at a time"
-                .to_owned(),
+            error: Some(SUSPECT_ERROR.to_owned()),
         });
         return finish(&context, &lease, &job, None, after).await;
     };
@@ -130,14 +130,14 @@ impl AfterRun {
     fn dead(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Dead {
             cause: cause.name().to_owned(),
-            error: truncate(error),
+            error: storable(error),
         })
     }
 
     fn unsupported(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Unsupported {
             cause: cause.name().to_owned(),
-            error: truncate(error),
+            error: storable(error),
         })
     }
 
@@ -167,7 +167,7 @@ impl AfterRun {
             result: JobResult::Postponed {
                 delay: with_jitter(delay),
                 for_lock,
-                error: truncate(&error.to_string()),
+                error: (!for_lock).then(|| storable(&error.to_string())),
             },
             watch_after: for_lock.then_some(Duration::ZERO),
         }
@@ -180,7 +180,7 @@ impl AfterRun {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
             for_lock: false,
             cause: cause.name().to_owned(),
-            error: truncate(error),
+            error: storable(error),
         })
     }
 
@@ -203,7 +203,7 @@ impl AfterRun {
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
                 for_lock: true,
-                error: "the worker's job lease (`job_ttl`) expired before the body started".to_owned(),
+                error: Some("the worker's job lease (`job_ttl`) expired before the body started".to_owned()),
             }),
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is not a failure of the job.
@@ -243,15 +243,6 @@ impl AfterRun {
 /// Lengthens `delay` randomly, to spread out the retries of jobs.
 fn with_jitter(delay: Duration) -> Duration {
     delay.mul_f64(1.0 + fastrand::f64())
-}
-
-fn truncate(text: &str) -> String {
-    const MAX_BYTES: usize = 4 * 1024;
-    if text.len() <= MAX_BYTES {
-        return text.to_owned();
-    }
-    let end = (0..=MAX_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
-    format!("{}…", &text[..end])
 }
 
 async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, after: AfterRun) {

@@ -64,11 +64,20 @@ pub(crate) async fn run(arguments: &[&str]) {
             let state = state(url, record, namespace, false).await;
             store(&state, order.parse().unwrap(), names).await;
         }
+        ["receive", url, record, namespace, order, ref names @ ..] => {
+            let state = state(url, record, namespace, false).await;
+            for name in names {
+                let call = deliver(&state, order.parse().unwrap(), (*name).to_owned());
+                println!("stored {}", state.locks.queue().enqueue(call).await.unwrap());
+            }
+        }
         ["work", url, record, namespace, lease, how] => {
             let state = state(url, record, namespace, how == "waits").await;
             work(state, Duration::from_millis(lease.parse().unwrap())).await;
         }
-        _ => panic!("usage: store URL RECORD NAMESPACE ORDER NAME… | work URL RECORD NAMESPACE LEASE waits|passes"),
+        _ => panic!(
+            "usage: store|receive URL RECORD NAMESPACE ORDER NAME… | work URL RECORD NAMESPACE LEASE waits|passes"
+        ),
     }
 }
 

@@ -87,7 +87,7 @@ pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixt
     let postponed = JobResult::Postponed {
         delay: LONG,
         for_lock: true,
-        error: "late".to_owned(),
+        error: Some("late".to_owned()),
     };
     assert_eq!(fixture.record(id).await.attempts_made, 1);
 

@@ -203,6 +203,8 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: format!("a job for {group}"),
         delay: Duration::ZERO,
+        is_due: false,
+        digest: None,
         max_attempts: 5,
         limit: 1_000,
     }

@@ -68,7 +68,7 @@ pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: Store
         let postponed = JobResult::Postponed {
             delay: LONG,
             for_lock: true,
-            error: "the backend was away".to_owned(),
+            error: Some("the backend was away".to_owned()),
         };
         assert_eq!(fixture.settle(&former, postponed).await, SettleReply::NotLeased);
         assert_eq!(fixture.record(id).await.attempts_made, 1);

@@ -182,7 +182,7 @@ impl JobTable {
     pub(super) fn start(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
         let is_valid = self.extend(id, token, until);
         if let Some(job) = self.jobs.get_mut(&id).filter(|_| is_valid) {
-            job.started = Some(token);
+            (job.started, job.digest) = (Some(token), None);
         }
         is_valid
     }
@@ -232,7 +232,9 @@ impl JobTable {
                 }
             }
             JobResult::Postponed { delay, for_lock, error } => {
-                job.error = Some(error.clone());
+                job.error = error
+                    .clone()
+                    .or(job.error.take_if(|_| job.attempts_made + job.stalls > 0));
                 job.for_lock = *for_lock;
                 job.due = now.saturating_add(millis(*delay));
             }

@@ -59,6 +59,7 @@ pub(super) struct StoredJob {
     pub(super) group: String,
     pub(super) sequence: u64,
     pub(super) payload: String,
+    pub(super) digest: Option<String>,
     pub(super) stored: u64,
     pub(super) due: u64,
     pub(super) delay: Duration,
@@ -109,6 +110,14 @@ impl JobTable {
         if self.jobs.contains_key(&new.id) || self.ended.contains_key(&new.id) {
             return EnqueueReply::Stored;
         }
+        if let Some(last) = self.groups.get(&new.group).and_then(|group| group.values().last())
+            && self
+                .jobs
+                .get(last)
+                .is_some_and(|last| new.digest.is_some() && last.digest == new.digest)
+        {
+            return EnqueueReply::Coalesced(*last);
+        }
         let alive = self.due.len() + self.delayed.len() + self.running.len() + self.unsupported.len();
         let alive = u64::try_from(alive).unwrap_or(u64::MAX);
         if alive >= new.limit {
@@ -118,8 +127,9 @@ impl JobTable {
             group: new.group.clone(),
             sequence: 0,
             payload: new.payload.clone(),
+            digest: new.digest.clone(),
             stored: now,
-            due: now.saturating_add(millis(new.delay)),
+            due: now.saturating_add(if new.is_due { 0 } else { millis(new.delay) }),
             delay: new.delay,
             max_attempts: new.max_attempts,
             attempts_made: 0,

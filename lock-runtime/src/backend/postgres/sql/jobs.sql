@@ -22,15 +22,15 @@ CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE
 DECLARE
   request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
-  due timestamptz := clock + distributed_lock.from_ms((request->'delay_ms')::bigint);
+  due timestamptz := clock + distributed_lock.from_ms((request->'due_in_ms')::bigint);
 BEGIN
   INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at,
-    state_at, due_at, delay_ms, attempts)
+    state_at, due_at, delay_ms, attempts, digest)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
     distributed_lock.group_name(request->>'namespace',
       concat(request->>'namespace', request->>'key')),
     distributed_lock.next_position(), request->>'payload', clock, due, due,
-    (request->'delay_ms')::bigint, (request->'attempts')::bigint);
+    (request->'delay_ms')::bigint, (request->'attempts')::bigint, request->>'digest');
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer)
@@ -302,7 +302,8 @@ BEGIN
       WHEN earlier = 'exhausted' AND result = 'retry' THEN earlier ELSE 'not leased' END;
   END IF;
   j.cause := request->>'cause';
-  j.error := coalesce(request->>'error', j.error);
+  j.error := coalesce(request->>'error',
+    CASE WHEN result <> 'postponed' OR j.tried + j.stalls > 0 THEN j.error END);
   j.tried := j.tried + (result IN ('retry', 'dead'))::integer;
   IF result = 'retry' AND j.tried >= j.attempts THEN
     result := 'exhausted';
@@ -431,11 +432,16 @@ BEGIN
   END IF;
   CASE request->>'do'
   WHEN 'enqueue' THEN
+    IF j.id IS NULL AND outcome IS NULL AND request->>'digest' IS NOT NULL THEN
+      SELECT * INTO j FROM (SELECT * FROM job
+        WHERE job_group = group_name(queue, queue || (request->>'key'))
+        ORDER BY is_first, position DESC LIMIT 1) last WHERE digest = request->>'digest';
+    END IF;
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
       -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
       -- write, because a commit waits for the standby only if the transaction has written.
       PERFORM add_to_count(queue, 0);
-      RETURN NULL;
+      RETURN to_jsonb(nullif(j.id, (request->>'id')::uuid));
     END IF;
     total := coalesce((SELECT jobs FROM namespace WHERE name = queue), 0);
     IF total >= (request->'limit')::numeric THEN
@@ -451,7 +457,8 @@ BEGIN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
       -- As in `renew`, a stalled extension must not undo a later one.
       UPDATE job SET state_at = greatest(state_at, clock + from_ms((request->'lease_ms')::bigint)),
-        is_started = is_started OR request ? 'starts'
+        is_started = is_started OR request ? 'starts',
+        digest = CASE WHEN NOT request ? 'starts' THEN digest END
         WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
       -- If another transaction has locked the job's row, store the extension in `expiring_value`
       -- instead. A request to start the job just fails.

@@ -98,6 +98,8 @@ BEGIN
       -- True if an application's transaction enqueued the job and no worker has seen it yet.
       is_new boolean NOT NULL DEFAULT true,
       payload text NOT NULL,
+      -- With `coalesce`, a hash of the function and its arguments, until the job first starts.
+      digest text,
       state text NOT NULL DEFAULT 'waiting',
       -- The meaning depends on `state`: when a waiting job is due, when a running job's lease
       -- expires, or when the job became unsupported or dead.

@@ -1,8 +1,13 @@
--- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit.
--- Returns {1}, or {0, number of jobs} if the queue is full.
-local id, group = ARGV[1], ARGV[2]
+-- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit, 1 if the job
+-- is due at once, digest (optional). Returns {1}, or {2, id} if the call is coalesced with that
+-- job, or {0, number of jobs} if the queue is full.
+local id, group, digest = ARGV[1], ARGV[2], ARGV[8]
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
+end
+local last = digest and redis.call('HGET', GROUPS, group)
+if last and read(last).digest == digest then
+  return {2, last}
 end
 local count =
   redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
@@ -22,7 +27,8 @@ end
 local record = {
   group = group,
   stored = now,
-  due = now + tonumber(ARGV[4]),
+  digest = digest,
+  due = ARGV[7] == '1' and now or now + tonumber(ARGV[4]),
   delay = tonumber(ARGV[4]),
   attempts = tonumber(ARGV[5]),
   tried = 0,

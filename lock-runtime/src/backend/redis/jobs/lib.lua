@@ -7,6 +7,7 @@
 --   - group, error, stored (time), due (time), delay (ms), attempts (maximum), tried (so far)
 --   - for_lock: 1 if the job waits for its lock
 --   - previous: id of the preceding job in the group, if any
+--   - digest: with `coalesce`, a hash of the call, until the job first starts
 --   - stalls: number of leases that expired without using an attempt
 --   - if running: token, worker, leased (time), lease (ms), started
 --   - if dead: cause, died (time)

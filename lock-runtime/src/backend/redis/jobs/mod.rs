@@ -140,6 +140,7 @@ impl JobStore for RedisJobStore {
         let fields = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(fields).arg(limits);
+        let script = script.arg(u8::from(job.is_due)).args(job.digest.iter());
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
@@ -219,9 +220,9 @@ impl JobStore for RedisJobStore {
                 cause,
                 error,
             } => script.arg(("retry", millis(*delay), u8::from(*for_lock), error, cause)),
-            JobResult::Postponed { delay, for_lock, error } => {
-                script.arg(("postponed", millis(*delay), u8::from(*for_lock), error))
-            }
+            JobResult::Postponed { delay, for_lock, error } => script
+                .arg(("postponed", millis(*delay), u8::from(*for_lock)))
+                .args(error.iter()),
             JobResult::Unsupported { cause, error } => script.arg("unsupported").arg(cause).arg(error),
             JobResult::HandedBack => script.arg("handed_back"),
         };

@@ -37,6 +37,7 @@ pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
 pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
     match array(reply)? {
         [Value::Int(1)] => Some(EnqueueReply::Stored),
+        [Value::Int(2), id] => Some(EnqueueReply::Coalesced(uuid(id)?)),
         [Value::Int(0), count] => Some(EnqueueReply::Full(number(count)?)),
         _ => None,
     }

@@ -1,7 +1,7 @@
 -- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then,
 -- depending on the result:
 --   'dead', 'unsupported'  cause, error
---   'postponed'            delay, 1 if the job waits for its lock, error
+--   'postponed'            delay, 1 if the job waits for its lock, error (optional)
 --   'retry'                as for 'postponed', then the cause to record if no attempt is left
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[1], ARGV[2], ARGV[3] == '1', ARGV[4]
@@ -69,7 +69,8 @@ else
     reply = 2
   else
     end_lease(id, record, result)
-    record.due, record.for_lock, record.error = now + tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7]
+    record.due, record.for_lock = now + tonumber(ARGV[5]), tonumber(ARGV[6])
+    record.error = ARGV[7] or (record.tried > 0 or record.stalls) and record.error or nil
     wait(id, record, true)
     has_due = true
   end

@@ -9,7 +9,7 @@ local refusal = begin()
 if refusal then
   return refusal
 end
-record.started = 1
+record.started, record.digest = 1, nil
 write(id, record)
 redis.call('ZADD', RUNNING, now + tonumber(ARGV[3]), id)
 return 1

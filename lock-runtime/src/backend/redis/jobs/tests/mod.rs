@@ -39,6 +39,8 @@ fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: "{}".to_owned(),
         delay: Duration::ZERO,
+        is_due: false,
+        digest: None,
         max_attempts: 2,
         limit: 1_000,
     }

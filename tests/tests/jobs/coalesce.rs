@@ -1,0 +1,162 @@
+//! `coalesce`: one runs, one waits.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::jobs::Ticket;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually};
+
+use crate::functions::{rebuild, rebuild_with_retries, ship};
+use crate::support::{Action, Shop, counts, fail, get_job, hold, ticket_of, until_dead, until_done, waiting};
+
+async fn request(shop: &Shop, name: &str, action: Action) -> Ticket {
+    let queue = shop.as_ref().queue();
+    queue.enqueue(rebuild(shop, 7, name.into(), action)).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_calls_during_run_cause_one_more_run() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let worker = shop.work(locks);
+        let running = request(&shop, "index", Action::Gate).await;
+        shop.until_running(1).await;
+        let third = fixture.builder().connect().await.unwrap();
+        let shops = [locks, fixture.another_manager(), &third].map(|locks| shop.with_manager(locks));
+        let mut tickets = HashSet::new();
+        for _ in 0..10 {
+            let calls = shops
+                .iter()
+                .cycle()
+                .zip(0..100)
+                .map(async |(shop, number)| match number % 2 {
+                    0 => request(shop, "index", Action::Gate).await,
+                    _ => ticket_of(rebuild(shop, 7, "index".into(), Action::Gate).await),
+                });
+            tickets.extend(join_all(calls).await);
+        }
+        let [next] = Vec::from_iter(tickets)[..] else {
+            panic!("more than one job");
+        };
+        assert_ne!(next, running);
+        shop.open_gate(2);
+        until_done(locks, next).await;
+        assert_eq!((shop.runs("index"), counts(locks).await), (2, [0; 4]));
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_last_job_with_same_function_and_arguments_is_shared() {
+    each_backend(async |fixture| {
+        let (queue, shop) = (fixture.manager().queue(), Shop::new(fixture.manager()));
+        let mut tickets = Vec::new();
+        for name in ["a", "a", "b", "a"] {
+            tickets.push(request(&shop, name, Action::Succeed).await);
+        }
+        let other_function = rebuild_with_retries(&shop, 7, "a".into(), Action::Succeed);
+        tickets.push(queue.enqueue(other_function).await.unwrap());
+        for _ in 0..2 {
+            tickets.push(
+                queue
+                    .enqueue(ship(&shop, 7, "a".into(), Action::Succeed))
+                    .await
+                    .unwrap(),
+            );
+        }
+        assert_eq!(tickets[0], tickets[1]);
+        assert_eq!(HashSet::<Ticket>::from_iter(tickets).len(), 6);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn job_that_has_started_or_ended_is_not_shared() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let (queue, worker) = (locks.queue(), shop.work(locks));
+        let dead = request(&shop, "dies", fail()).await;
+        until_dead(locks, dead).await;
+        let call = || queue.enqueue(rebuild_with_retries(&shop, 8, "fails".into(), fail()));
+        let failed = call().await.unwrap();
+        eventually("a failure", TIMEOUT, async || {
+            get_job(locks, failed).await.attempts_made() == 1
+        })
+        .await;
+        worker.stop().await;
+
+        assert_ne!(call().await.unwrap(), failed);
+        let cancelled = request(&shop, "dies", fail()).await;
+        assert_ne!(cancelled, dead);
+        queue.cancel(cancelled).await.unwrap();
+        assert_ne!(request(&shop, "dies", fail()).await, cancelled);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn job_that_worker_has_postponed_is_shared_and_has_no_error() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let (guard, worker) = (hold(locks, 7).await, shop.work(locks));
+        let ticket = request(&shop, "index", Action::Succeed).await;
+        eventually("the job is postponed", TIMEOUT, async || {
+            counts(locks).await == [0, 1, 0, 0]
+        })
+        .await;
+        assert_eq!(get_job(locks, ticket).await.last_error(), None);
+        assert_eq!(request(&shop, "index", Action::Succeed).await, ticket);
+        guard.release().await.unwrap();
+        until_done(locks, ticket).await;
+        worker.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn order_of_map_entries_does_not_matter_but_order_of_list_does() {
+    #[distributed_lock(key = "tags", on_conflict = "queue", coalesce)]
+    async fn tag(_tags: Vec<HashMap<u32, u128>>) -> Result<(), LockError> {
+        Ok(())
+    }
+    let queue = LockManager::in_memory().queue();
+    let call = async |values: [u128; 2]| {
+        let tags = values.map(|value| (0..20).map(|key| (key, value)).collect());
+        queue.enqueue(tag(tags.into())).await.unwrap()
+    };
+    let ticket = call([u128::MAX, u128::MAX - 1]).await;
+    assert_eq!(call([u128::MAX, u128::MAX - 1]).await, ticket);
+    assert_ne!(call([u128::MAX - 1, u128::MAX]).await, ticket);
+}
+
+#[tokio::test]
+async fn lost_reply_or_dropped_call_leaves_one_shared_job() {
+    for (topology, enqueue) in [(Topology::Redis, "rebuild"), (Topology::Postgres, r#""do":"enqueue""#)] {
+        let fixture = Fixture::remote(topology, Duration::ZERO).await;
+        let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+        let first = fixture.builder().connect().await.unwrap();
+        let (shop, dropped) = (Shop::new(locks), Shop::new(&first));
+        // Load the script, so that the next request has an effect.
+        let warm_up = request(&dropped, "index", Action::Succeed).await;
+        locks.queue().cancel(warm_up).await.unwrap();
+
+        proxy.freeze_after_the(1, enqueue);
+        tokio::select! {
+            _ = request(&dropped, "index", Action::Succeed) => panic!("the reply has arrived"),
+            () = eventually("the request", TIMEOUT, async || proxy.is_frozen()) => {}
+        }
+        proxy.thaw();
+        eventually("the job", TIMEOUT, async || waiting(locks).await == 1).await;
+        let lost_before = proxy.lost_replies();
+        proxy.lose_reply_to(enqueue);
+        let ticket = request(&shop, "index", Action::Succeed).await;
+        proxy.assert_lost_replies(lost_before + 1).await;
+        // The shutdown would wait for a withdrawal of the job.
+        first.shutdown(TIMEOUT).await;
+        get_job(locks, ticket).await;
+        assert_eq!(waiting(locks).await, 1);
+    }
+}
