@@ -197,12 +197,14 @@ pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<
     for namespace in server.namespaces().await? {
         if server.in_namespace(&namespace)?.forget(key).await? {
             outcome = Exit::Success;
-            let line = format!("deleted the stored result of {key:?}; the function or periodic job can run again");
+            let line = format!(
+                "deleted the stored result of {key:?}; the function can run again, and a schedule counts as new"
+            );
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
     if outcome == Exit::NothingDone {
-        eprintln!("no result is cached for {key:?} {server}");
+        eprintln!("no result is cached for {key:?} {server}, and it has no schedule");
     }
     Ok(outcome)
 }

@@ -10,6 +10,7 @@ mod output;
 mod queue;
 mod redacted_url;
 mod release;
+mod schedules;
 mod serve;
 mod server;
 mod show;
@@ -36,7 +37,7 @@ Exit codes:
 The environment variables LOCK_URL and LOCK_NAMESPACE are the defaults for --url and --namespace. To hide a password from other users of this machine, use \
 LOCK_URL.";
 
-/// Shows who holds which lock, since when, and who waits for it. Releases locks, and manages jobs.
+/// Shows who holds which lock, since when, and who waits for it. Manages locks, jobs and schedules.
 #[derive(Debug, Parser)]
 #[command(name = "distributed-lock", version, after_help = AFTER_HELP)]
 struct Args {
@@ -60,7 +61,7 @@ enum Command {
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         older_than: Option<Duration>,
     },
-    /// Show one key: its holder and waiters, cached result, last periodic run, and jobs
+    /// Show one key: its holder and waiters, cached result, schedule, and jobs
     Show {
         /// The key, without the namespace
         key: String,
@@ -82,7 +83,8 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Delete a result cached by `once`, so that the next call runs again
+    /// Delete a result cached by `once`, so that the next call runs again, or the records of a
+    /// schedule
     Forget {
         /// The key, without the namespace
         key: String,
@@ -92,9 +94,14 @@ enum Command {
         #[command(subcommand)]
         change: Option<QueueChange>,
     },
+    /// List the periodic jobs with their last success and error, those with a problem first
+    Schedules {
+        #[command(subcommand)]
+        change: Option<ScheduleChange>,
+    },
     /// Print the SQL that creates the schema in PostgreSQL, for a migration
     Schema,
-    /// Serve a web page with the locks and jobs on 127.0.0.1
+    /// Serve a web page with the locks, jobs and schedules on 127.0.0.1
     Serve {
         /// The port to listen on; 0 picks a free port
         #[arg(long, default_value_t = 8470)]
@@ -129,6 +136,15 @@ enum QueueChange {
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+enum ScheduleChange {
+    /// Give the latest tick its attempts back, unless it has succeeded
+    Retry {
+        /// The key, without the namespace
+        key: String,
     },
 }
 
@@ -173,6 +189,10 @@ async fn run(args: Args) -> Result<Exit, CliError> {
         Command::Forget { key } => holders::forget(&server.await?, &key, args.json).await,
         Command::Queue { change: None } => queue::show(&server.await?, args.json).await,
         Command::Queue { change: Some(change) } => queue::change(&server.await?, change, args.json).await,
+        Command::Schedules { change } => match change {
+            None => schedules::list(&server.await?, args.json).await,
+            Some(ScheduleChange::Retry { key }) => schedules::retry(&server.await?, &key, args.json).await,
+        },
         Command::Schema => {
             io::stdout().write_all(SCHEMA.as_bytes())?;
             Ok(Exit::Success)

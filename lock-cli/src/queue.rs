@@ -5,19 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, SystemTime};
 
-use lock_runtime::admin;
-use lock_runtime::jobs::{Cancellation, Job, JobState, QueueCounts};
+use futures_util::future::join_all;
+use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts};
+use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
 
+use crate::holders::owner_and_others;
 use crate::output::{Table, age, duration, print_line, printable, report, timestamp};
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange, confirm};
 
-/// The maximum number of dead letters listed per namespace.
-const DEAD_LETTERS: u32 = 100;
-/// The maximum number of unfinished jobs listed per namespace and state. The limit is per state, so
-/// that many due jobs cannot hide the delayed job that blocks them.
-const JOBS_PER_STATE: u32 = 100;
+/// The maximum number of unfinished jobs, and of dead letters, listed per namespace.
+const MAX_LISTED: u32 = 100;
+/// Jobs have no index by error, and dead letters none by key, so a search reads at most this many
+/// jobs of one state.
+pub(crate) const MAX_SEARCHED: u64 = 10_000;
 const COUNT_TITLES: [&str; 7] = [
     "NAMESPACE",
     "DUE",
@@ -28,61 +30,103 @@ const COUNT_TITLES: [&str; 7] = [
     "DEAD",
 ];
 
-pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
-    let (mut dead, mut dead_count, mut has_jobs) = (Vec::new(), 0, false);
-    let (mut unfinished, mut unfinished_count) = (Vec::new(), 0);
-    let mut table = Table::new(COUNT_TITLES);
-    for name in server.namespaces().await? {
-        let queue = server.in_namespace(&name)?.queue();
-        let counts = queue.counts().await?;
-        if is_empty(&counts) {
-            continue;
+/// The jobs of all namespaces.
+#[derive(Default)]
+pub(crate) struct Overview {
+    pub(crate) counts: Vec<(String, QueueCounts)>,
+    /// Failing jobs first, then the oldest.
+    pub(crate) unfinished: Vec<Unfinished>,
+    /// The latest first.
+    pub(crate) dead: Vec<(String, Job)>,
+}
+
+impl Overview {
+    pub(crate) async fn read(server: &Server) -> Result<Self, CliError> {
+        let mut all = Self::default();
+        let order = |job: &Job| (job.last_error().is_none(), job.stored_at(), job.ticket());
+        for name in server.namespaces().await? {
+            let locks = server.in_namespace(&name)?;
+            let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
+            let counts = queue.counts().await?;
+            if counts.dead == 0 && count_unfinished(&counts) == 0 {
+                continue;
+            }
+            for state in [
+                JobState::Running,
+                JobState::Unsupported,
+                JobState::Delayed,
+                JobState::Due,
+            ] {
+                let searched = search(&queue, state, |job| {
+                    // A job that has changed its state meanwhile is found twice.
+                    jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
+                    jobs.insert(order(&job), job);
+                    if jobs.len() > MAX_LISTED as usize {
+                        jobs.pop_last();
+                    }
+                });
+                searched.await?;
+            }
+            // A key that cannot be inspected, such as one with another type, must not hide the
+            // jobs.
+            let holders = join_all(jobs.values().map(async |job| locks.inspect(job.key()).await.ok()?)).await;
+            let jobs = jobs.into_values().zip(holders);
+            all.unfinished
+                .extend(jobs.map(|(job, holder)| Unfinished::new(&name, job, holder.as_ref())));
+            let letters = queue.list(JobState::Dead, 0, MAX_LISTED).await?;
+            all.dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
+            all.counts.push((name, counts));
         }
-        has_jobs = true;
-        if as_json {
-            print_line(counts_json(&name, &counts))?;
-        } else {
-            table.print([counts_row(&name, &counts)])?;
-        }
-        for (state, count) in [
-            (JobState::Running, counts.running),
-            (JobState::Unsupported, counts.unsupported),
-            (JobState::Delayed, counts.delayed),
-            (JobState::Due, counts.due),
-        ] {
-            unfinished_count += count;
-            let jobs = queue.list(state, 0, JOBS_PER_STATE).await?;
-            unfinished.extend(jobs.into_iter().map(|job| (name.clone(), job)));
-        }
-        dead_count += counts.dead;
-        let letters = queue.list(JobState::Dead, 0, DEAD_LETTERS).await?;
-        dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
+        all.unfinished.sort_by_key(|unfinished| order(&unfinished.job));
+        all.dead.sort_by_key(|(_, job)| Reverse(job.died_at()));
+        Ok(all)
     }
-    // Each state is read with its own request, so a job that changed state meanwhile may appear
-    // twice. Remove the duplicates.
-    unfinished.sort_by_key(|(_, job)| (job.stored_at(), job.ticket().to_string()));
-    unfinished.dedup_by_key(|(_, job)| job.ticket());
-    dead.sort_by_key(|(_, job)| Reverse(job.died_at()));
+}
+
+/// Visits the jobs in `state`. Returns false if it has stopped at [`MAX_SEARCHED`].
+pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut(Job)) -> Result<bool, LockError> {
+    let mut searched = 0;
+    loop {
+        let page = queue.list(state, searched, u32::MAX).await?;
+        if page.is_empty() || searched >= MAX_SEARCHED {
+            return Ok(page.is_empty());
+        }
+        searched += page.len() as u64;
+        page.into_iter().for_each(&mut visit);
+    }
+}
+
+pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
+    let Overview {
+        counts,
+        unfinished,
+        dead,
+    } = Overview::read(server).await?;
     if as_json {
-        for (namespace, job) in &unfinished {
-            print_line(job_json(namespace, job))?;
-        }
-        for (namespace, job) in &dead {
-            print_line(dead_letter_json(namespace, job))?;
-        }
-    } else if has_jobs {
-        let title = "Unfinished jobs, the oldest first";
-        print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count)?;
-        print_dead_letters(dead.iter().map(|(_, job)| job), dead_count)?;
-    } else {
+        let counts = counts.iter().map(counts_json);
+        let dead = dead.iter().map(|(namespace, job)| dead_letter_json(namespace, job));
+        counts
+            .chain(unfinished.iter().map(Unfinished::json))
+            .chain(dead)
+            .try_for_each(print_line)?;
+    } else if counts.is_empty() {
         eprintln!("there are no jobs {server}");
+    } else {
+        Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
+        let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
+        print_jobs(
+            "Unfinished jobs, failing ones first, then the oldest",
+            &unfinished,
+            total(count_unfinished),
+        )?;
+        print_dead_letters(dead.iter().map(|(_, job)| job), total(|counts| counts.dead))?;
     }
     Ok(Exit::Success)
 }
 
-pub(crate) fn print_jobs<'a>(heading: &str, jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
+pub(crate) fn print_jobs(heading: &str, jobs: &[Unfinished], count: u64) -> io::Result<()> {
     let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
-    print_section(heading, titles, jobs.map(job_row).collect(), count)
+    print_section(heading, titles, jobs.iter().map(Unfinished::row).collect(), count)
 }
 
 pub(crate) fn print_dead_letters<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
@@ -189,11 +233,11 @@ async fn confirm_purge(
     Ok((dead.is_empty() || confirm::ask(&question)?).then_some(times))
 }
 
-pub(crate) fn is_empty(counts: &QueueCounts) -> bool {
-    counts.due == 0 && counts.delayed == 0 && counts.running == 0 && counts.unsupported == 0 && counts.dead == 0
+fn count_unfinished(counts: &QueueCounts) -> u64 {
+    counts.due + counts.delayed + counts.running + counts.unsupported
 }
 
-pub(crate) fn counts_json(namespace: &str, counts: &QueueCounts) -> Value {
+pub(crate) fn counts_json((namespace, counts): &(String, QueueCounts)) -> Value {
     json!({
         "namespace": namespace,
         "due": counts.due,
@@ -205,7 +249,7 @@ pub(crate) fn counts_json(namespace: &str, counts: &QueueCounts) -> Value {
     })
 }
 
-fn counts_row(namespace: &str, counts: &QueueCounts) -> [String; 7] {
+fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 7] {
     [
         printable(namespace),
         counts.due.to_string(),
@@ -228,41 +272,62 @@ fn state_name(state: JobState) -> &'static str {
     }
 }
 
-pub(crate) fn job_json(namespace: &str, job: &Job) -> Value {
-    json!({
-        "namespace": namespace,
-        "ticket": job.ticket().to_string(),
-        "state": state_name(job.state()),
-        "function": job.function(),
-        "key": job.key().as_str(),
-        "enqueued_at": timestamp(job.stored_at()),
-        "next_attempt_at": job.next_attempt_at().map(timestamp),
-        "worker": job.worker(),
-        "error": job.last_error(),
-        "attempts_made": job.attempts_made(),
-        "max_attempts": job.max_attempts(),
-    })
+pub(crate) struct Unfinished {
+    namespace: String,
+    job: Job,
+    /// Who holds the job's lock, unless that is the job's own worker.
+    waits_for: Option<String>,
 }
 
-fn job_row(job: &Job) -> [String; 7] {
-    let name = state_name(job.state());
-    let state = match (job.state(), job.next_attempt_at(), job.worker()) {
-        (JobState::Delayed, Some(next), _) => {
-            let delay = next.duration_since(SystemTime::now()).unwrap_or_default();
-            format!("{name} for {}", duration(delay))
+impl Unfinished {
+    pub(crate) fn new(namespace: &str, job: Job, holder: Option<&Holder>) -> Self {
+        let other = holder.filter(|holder| job.worker() != Some(holder.owner()));
+        Self {
+            namespace: namespace.to_owned(),
+            waits_for: other.map(owner_and_others),
+            job,
         }
-        (_, _, Some(worker)) => format!("{name} on {}", printable(worker)),
-        _ => name.to_owned(),
-    };
-    [
-        job.ticket().to_string(),
-        duration(age(job.stored_at())),
-        state,
-        format!("{}/{}", job.attempts_made(), job.max_attempts()),
-        printable(job.function().unwrap_or("?")),
-        printable(job.key().as_str()),
-        printable(job.last_error().unwrap_or("-")),
-    ]
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let job = &self.job;
+        json!({
+            "namespace": self.namespace,
+            "ticket": job.ticket().to_string(),
+            "state": state_name(job.state()),
+            "function": job.function(),
+            "key": job.key().as_str(),
+            "enqueued_at": timestamp(job.stored_at()),
+            "next_attempt_at": job.next_attempt_at().map(timestamp),
+            "worker": job.worker(),
+            "waits_for": self.waits_for,
+            "error": job.last_error(),
+            "attempts_made": job.attempts_made(),
+            "max_attempts": job.max_attempts(),
+        })
+    }
+
+    fn row(&self) -> [String; 7] {
+        let (job, name) = (&self.job, state_name(self.job.state()));
+        let state = match (&self.waits_for, job.next_attempt_at(), job.worker()) {
+            (Some(holder), ..) => format!("{name}, waits for {holder}"),
+            (_, Some(next), _) if job.state() == JobState::Delayed => {
+                let delay = next.duration_since(SystemTime::now()).unwrap_or_default();
+                format!("{name} for {}", duration(delay))
+            }
+            (_, _, Some(worker)) => format!("{name} on {}", printable(worker)),
+            _ => name.to_owned(),
+        };
+        [
+            job.ticket().to_string(),
+            duration(age(job.stored_at())),
+            state,
+            format!("{}/{}", job.attempts_made(), job.max_attempts()),
+            printable(job.function().unwrap_or("?")),
+            printable(job.key().as_str()),
+            printable(job.last_error().unwrap_or("-")),
+        ]
+    }
 }
 
 pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {

@@ -1,4 +1,4 @@
-//! The `serve` command: a web page that shows locks and jobs.
+//! The `serve` command: a web page that shows locks, jobs and schedules.
 //!
 //! It listens on 127.0.0.1 only. Pages of other sites, which run in the same browser, can neither
 //! read nor change anything:
@@ -23,11 +23,8 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use lock_runtime::Key;
-use lock_runtime::LockManager;
-use lock_runtime::jobs::JobState;
 use lock_runtime::jobs::Ticket;
-use lock_runtime::{LockError, admin};
+use lock_runtime::{Key, LockError, LockManager, admin};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
@@ -35,14 +32,14 @@ use tokio::time::timeout;
 
 use crate::holders::Held;
 use crate::output::print_line;
-use crate::queue::{counts_json, dead_letter_json, is_empty};
+use crate::queue::{Overview, Unfinished, counts_json, dead_letter_json};
+use crate::schedules::{self, Scheduled};
 use crate::server::Server;
 use crate::watch::oldest;
-use crate::{CliError, Exit};
+use crate::{CliError, Exit, show};
 
 const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
-const MOST_DEAD_LETTERS: u32 = 100;
 /// The minimum pause between reads of the page's data from the backend. After a slow read, the
 /// pause is ten times as long as the read, to limit the load on the backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -93,6 +90,7 @@ pub(crate) async fn run(server: Server, port: u16, allow_changes: bool) -> Resul
     let router = Router::new()
         .route("/", get(async || ([(CONTENT_TYPE, "text/html; charset=utf-8")], PAGE)))
         .route("/state", get(state))
+        .route("/key", post(key))
         .route("/release", post(release))
         .route("/retry", post(retry))
         .layer(middleware::from_fn(protect))
@@ -166,25 +164,24 @@ impl Site {
 
     async fn read(&self) -> Result<Value, CliError> {
         let (locks, count) = oldest(&self.server, "", MOST_LOCKS).await?;
-        let (mut queues, mut dead_letters) = (Vec::new(), Vec::new());
-        for name in &self.server.namespaces().await? {
-            let queue = self.server.in_namespace(name)?.queue();
-            match queue.counts().await {
-                Ok(counts) if !is_empty(&counts) => queues.push(counts_json(name, &counts)),
-                Ok(_) | Err(LockError::Unsupported { .. }) => continue,
-                Err(error) => return Err(error.into()),
-            }
-            let letters = queue.list(JobState::Dead, 0, MOST_DEAD_LETTERS).await?;
-            dead_letters.extend(letters.iter().map(|job| dead_letter_json(name, job)));
-        }
+        let jobs = match Overview::read(&self.server).await {
+            Err(CliError::Lock(LockError::Unsupported { .. })) => Overview::default(),
+            jobs => jobs?,
+        };
+        let dead_letters = jobs
+            .dead
+            .iter()
+            .map(|(namespace, job)| dead_letter_json(namespace, job));
         Ok(json!({
             "server": self.server.url,
             "namespace": self.server.named,
             "allow_changes": self.allow_changes,
             "lock_count": count,
             "locks": locks.iter().map(|held| self.shown(held)).collect::<Vec<_>>(),
-            "queues": queues,
-            "dead_letters": dead_letters,
+            "queues": Value::from_iter(jobs.counts.iter().map(counts_json)),
+            "jobs": Value::from_iter(jobs.unfinished.iter().map(Unfinished::json)),
+            "dead_letters": Value::from_iter(dead_letters),
+            "schedules": Value::from_iter(schedules::all(&self.server).await?.iter().map(Scheduled::json)),
         }))
     }
 
@@ -220,6 +217,13 @@ impl Site {
             (StatusCode::NOT_FOUND, reason).into_response()
         }
     }
+}
+
+/// Returns what `show --json` prints for a key, and its warnings.
+async fn key(State(site): State<Arc<Site>>, Json(key): Json<String>) -> Result<Json<Value>, Refusal> {
+    let (reports, warnings) = show::find(&site.server, &key).await.map_err(failed)?;
+    let reports = Value::from_iter(reports.iter().map(|report| report.json(false)));
+    Ok(Json(json!({"reports": reports, "warnings": warnings})))
 }
 
 /// Force-releases a lock, but only if its holder is still the one that the page displayed.

@@ -190,10 +190,33 @@ impl Server {
             None => with_default(&used),
         };
         let with_namespace = namespaces.iter().map(|namespace| [namespace, key].concat());
-        let names: BTreeSet<String> = with_namespace.chain([key.to_owned()]).collect();
+        self.resolve(with_namespace.chain([key.to_owned()]).collect(), &namespaces, &used)
+    }
+
+    /// Returns the keys of all periodic jobs.
+    pub(crate) async fn scheduled_keys(&self) -> Result<Vec<Candidate>, CliError> {
+        let pages: Vec<_> = self.all()?.search(Search::Schedules).try_collect().await?;
+        let found = pages.iter().flat_map(|page| page.namespaces.clone());
+        let namespaces = found.chain(self.named.clone()).collect();
+        let mut keys = self.resolve(
+            pages.into_iter().flat_map(|page| page.names).collect(),
+            &namespaces,
+            &namespaces,
+        )?;
+        keys.retain(|key| self.named.as_ref().is_none_or(|named| *named == key.namespace));
+        Ok(keys)
+    }
+
+    /// Splits each of `names` into one of `namespaces` and a key.
+    fn resolve(
+        &self,
+        names: BTreeSet<String>,
+        namespaces: &BTreeSet<String>,
+        used: &BTreeSet<String>,
+    ) -> Result<Vec<Candidate>, CliError> {
         let mut candidates = Vec::new();
         for name in names {
-            if let Some(namespace) = namespace_of(&name, &namespaces) {
+            if let Some(namespace) = namespace_of(&name, namespaces) {
                 candidates.push(Candidate {
                     locks: self.in_namespace(namespace)?,
                     namespace: namespace.to_owned(),

@@ -1,36 +1,34 @@
 //! The `show` command: everything that the server knows about one key.
 
 use std::io;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use lock_runtime::LockError;
-use lock_runtime::admin::{self, CachedResult, LastSuccess};
+use lock_runtime::admin::{self, CachedResult};
 use lock_runtime::jobs::{Job, JobState, Queue};
 use serde_json::{Value, json};
 
 use crate::hold_status::{Status, is_standby};
 use crate::holders::{Held, TITLES, explain_tie, say_free};
-use crate::output::{Table, age, date, duration, print_line, printable, timestamp};
-use crate::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
+use crate::output::{Table, date, duration, print_line, printable, timestamp};
+use crate::queue::{self, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs};
+use crate::schedules::Scheduled;
 use crate::server::{Candidate, Server};
 use crate::{CliError, Exit};
 
 /// The maximum number of unfinished jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
-/// Dead letters have no index by key, so `show` searches only this many of the latest ones.
-const SEARCHED_DEAD_LETTERS: u64 = 10_000;
 const JOBS_PART: &str = "jobs";
 const DEAD_LETTERS_PART: &str = "dead letters";
 
-/// Everything that one namespace stores for the key: its holder, cached result, last periodic run
-/// and jobs.
-struct Report {
+/// Everything that one namespace stores for the key: its holder, cached result, schedule and jobs.
+pub(crate) struct Report {
     candidate: Candidate,
     held: Option<Held>,
     result: Option<CachedResult>,
-    last_success: Option<LastSuccess>,
+    schedule: Option<Scheduled>,
     /// The first unfinished jobs, in the order in which they run.
-    jobs: Vec<Job>,
+    jobs: Vec<Unfinished>,
     /// The total number of the key's unfinished jobs, including those that are not in `jobs`.
     job_count: u64,
     dead_letters: DeadLetters,
@@ -48,21 +46,15 @@ struct DeadLetters {
 
 impl DeadLetters {
     async fn search(queue: &Queue, key: &str) -> Result<Self, LockError> {
-        let (mut found, mut searched) = (Self::default(), 0);
-        loop {
-            let page = queue.list(JobState::Dead, searched, u32::MAX).await?;
-            if page.is_empty() || searched >= SEARCHED_DEAD_LETTERS {
-                found.is_incomplete = !page.is_empty();
-                return Ok(found);
-            }
-            searched += page.len() as u64;
-            for job in page.into_iter().filter(|job| job.key().as_str() == key) {
+        let mut found = Self::default();
+        let searched = queue::search(queue, JobState::Dead, |job| {
+            if job.key().as_str() == key {
                 found.count += 1;
-                if found.latest.len() < JOBS as usize {
-                    found.latest.push(job);
-                }
+                found.latest.extend((found.count <= JOBS.into()).then_some(job));
             }
-        }
+        });
+        found.is_incomplete = !searched.await?;
+        Ok(found)
     }
 }
 
@@ -70,50 +62,55 @@ impl DeadLetters {
 type Failures = Vec<(&'static str, LockError)>;
 
 pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: bool) -> Result<Exit, CliError> {
-    let (mut is_found, mut failures) = (false, Failures::new());
+    let (reports, warnings) = find(server, key).await?;
+    for (index, report) in reports.iter().enumerate() {
+        if as_json {
+            print_line(report.json(with_value))?;
+        } else {
+            if index > 0 {
+                print_line("")?;
+            }
+            report.print(with_value)?;
+        }
+    }
+    for warning in warnings {
+        eprintln!("distributed-lock: {warning}");
+    }
+    if reports.is_empty() {
+        say_free(server, key);
+        return Ok(Exit::NothingDone);
+    }
+    Ok(Exit::Success)
+}
+
+/// Returns a report for each namespace that knows `key`, and warnings about what may be missing.
+pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), CliError> {
+    let (mut reports, mut warnings, mut failures) = (Vec::new(), Vec::new(), Failures::new());
     for candidate in server.candidates(key).await? {
         let (report, failed) = Report::read(server, candidate).await;
         if report.candidate.is_used {
             failures.extend(failed);
         }
         if report.dead_letters.is_incomplete {
-            eprintln!(
-                "distributed-lock: searched only the latest {SEARCHED_DEAD_LETTERS} dead letters in the namespace \
-                 {:?}; this key may have older dead letters",
+            warnings.push(format!(
+                "searched only the latest {MAX_SEARCHED} dead letters in the namespace {:?}; this key may have older \
+                 dead letters",
                 report.candidate.namespace
-            );
+            ));
         }
-        if report.is_empty() {
-            continue;
-        }
-        if as_json {
-            print_line(report.json(with_value))?;
-        } else {
-            if is_found {
-                print_line("")?;
-            }
-            report.print(with_value)?;
-        }
-        is_found = true;
+        reports.extend((!report.is_empty()).then_some(report));
     }
     // If a read failed and nothing was found, the key may not be free, so return the error.
     // Failures to read jobs only cause a warning, because the user may have no permission for jobs.
     let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
-    if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
+    if let Some(index) = failures.iter().position(is_required).filter(|_| reports.is_empty()) {
         return Err(failures.swap_remove(index).1.into());
     }
-    for (part, error) in failures {
-        let reason = match error {
-            LockError::Unavailable { reason, .. } => reason,
-            error => error.to_string(),
-        };
-        eprintln!("distributed-lock: could not read the {part}: {reason}");
-    }
-    if is_found {
-        return Ok(Exit::Success);
-    }
-    say_free(server, key);
-    Ok(Exit::NothingDone)
+    warnings.extend(failures.into_iter().map(|(part, error)| match error {
+        LockError::Unavailable { reason, .. } => format!("could not read the {part}: {reason}"),
+        error => format!("could not read the {part}: {error}"),
+    }));
+    Ok((reports, warnings))
 }
 
 /// Returns the value in `read`, or an empty value if reading failed. The error is added to
@@ -131,24 +128,29 @@ impl Report {
     async fn read(server: &Server, candidate: Candidate) -> (Self, Failures) {
         let Candidate { locks, key, .. } = &candidate;
         let queue = locks.queue();
-        let (held, result, last_success, jobs, dead_letters) = tokio::join!(
+        let (held, result, schedule, jobs, dead_letters) = tokio::join!(
             server.holder(&candidate),
             admin::cached_result(locks, key.clone()),
-            admin::last_success(locks, key.clone()),
+            Scheduled::read(&candidate),
             admin::unfinished_jobs(&queue, key.as_str(), JOBS),
             DeadLetters::search(&queue, key.as_str()),
         );
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
         let result = or_empty(result, "cached result", &mut failures);
-        let last_success = or_empty(last_success, "last success", &mut failures);
+        let schedule = or_empty(schedule, "schedule", &mut failures);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
+        let holder = held.as_ref().map(|held| &held.holder);
+        let jobs = jobs
+            .into_iter()
+            .map(|job| Unfinished::new(&candidate.namespace, job, holder))
+            .collect();
         let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
             candidate,
             held,
             result,
-            last_success,
+            schedule,
             jobs,
             job_count,
             dead_letters,
@@ -159,19 +161,20 @@ impl Report {
     fn is_empty(&self) -> bool {
         self.held.is_none()
             && self.result.is_none()
-            && self.last_success.is_none()
+            && self.schedule.is_none()
             && self.jobs.is_empty()
             && self.dead_letters.latest.is_empty()
     }
 
     /// Returns the report as one JSON object. If the lock is held, the object includes all fields
     /// that the `list` command prints.
-    fn json(&self, with_value: bool) -> String {
+    pub(crate) fn json(&self, with_value: bool) -> String {
         let Candidate { namespace, key, .. } = &self.candidate;
         let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
         let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
-        fields["last_success"] = self.last_success.as_ref().map(success_json).into();
-        fields["jobs"] = self.jobs.iter().map(|job| job_json(namespace, job)).collect();
+        fields["schedule"] = self.schedule.as_ref().map(Scheduled::json).into();
+        fields["last_success"] = fields["schedule"]["last_success"].clone();
+        fields["jobs"] = self.jobs.iter().map(Unfinished::json).collect();
         fields["job_count"] = self.job_count.into();
         fields["dead_letter_count"] = self.dead_letters.count.into();
         let dead_letters = self.dead_letters.latest.iter();
@@ -190,11 +193,11 @@ impl Report {
         if let Some(result) = &self.result {
             print_result(result, with_value)?;
         }
-        if let Some(success) = &self.last_success {
-            print_success(success)?;
+        if let Some(schedule) = &self.schedule {
+            schedule.print()?;
         }
         let title = "Unfinished jobs, in the order in which they run";
-        print_jobs(title, self.jobs.iter(), self.job_count)?;
+        print_jobs(title, &self.jobs, self.job_count)?;
         print_dead_letters(self.dead_letters.latest.iter(), self.dead_letters.count)
     }
 }
@@ -297,47 +300,6 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
         Ok(value) => with_raw_field(&fields, "value", &value.replace(['\r', '\n'], " ")),
         Err(error) => with_raw_field(&fields, "error", &json!(error).to_string()),
     }
-}
-
-fn print_success(success: &LastSuccess) -> io::Result<()> {
-    let period = success.period.map(humantime::format_duration);
-    let schedule = period.map_or("on a cron schedule".to_owned(), |period| format!("every {period}"));
-    let finished = system_time(success.finished_ms);
-    print_line(format!("\nLast success of the periodic job, which runs {schedule}:"))?;
-    print_line(format!("  for the tick {}", date(system_time(success.tick_ms))))?;
-    let ago = duration(age(finished));
-    let owner = printable(&success.owner);
-    print_line(format!("  finished at {} ({ago} ago) on {owner}", date(finished)))?;
-    match missed_ticks(success).unwrap_or_default() {
-        0 => {}
-        1 => print_line("  1 tick has passed without a success since then")?,
-        ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
-    }
-    Ok(())
-}
-
-fn success_json(success: &LastSuccess) -> Value {
-    json!({
-        "tick": timestamp(system_time(success.tick_ms)),
-        "finished_at": timestamp(system_time(success.finished_ms)),
-        "period_seconds": success.period.as_ref().map(Duration::as_secs_f64),
-        "owner": success.owner,
-        "missed_ticks": missed_ticks(success),
-    })
-}
-
-/// Returns how many runs of the periodic job were missed since `success`, by the local clock. The
-/// current period does not count, because its run can still succeed.
-fn missed_ticks(success: &LastSuccess) -> Option<u64> {
-    let since_tick = age(system_time(success.tick_ms)).as_millis();
-    let periods = since_tick.checked_div(success.period?.as_millis())?;
-    u64::try_from(periods.saturating_sub(1)).ok()
-}
-
-fn system_time(unix_ms: u64) -> SystemTime {
-    UNIX_EPOCH
-        .checked_add(Duration::from_millis(unix_ms))
-        .unwrap_or(UNIX_EPOCH)
 }
 
 /// Serializes `fields` plus the field `name`, whose value `raw` is already JSON. Parsing `raw` into

@@ -5,11 +5,14 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 
 use crate::backend::job_store::{DeadJobAction, JobCounts, QueueCounts};
-use crate::backend::{AllNamespaces, BackendError, Record, RecordKind, retry_transient};
+use crate::backend::{AllNamespaces, BackendError, retry_transient};
 pub use crate::backend::{Search, SearchPage};
 use crate::background::runtime::Deadline;
 use crate::builder::LockManagerBuilder;
 use crate::context::host;
+use crate::duration::millis;
+use crate::election::periodic::{RETENTION, Ticks};
+use crate::election::records::{AttemptState, Records};
 use crate::error::LockError;
 use crate::holder::Holder;
 pub use crate::holder::{LongHold, OpenTie};
@@ -99,38 +102,81 @@ pub async fn cached_result(locks: &LockManager, key: Key) -> Result<Option<Cache
     locks.request(key, read).await
 }
 
+/// What the server knows about a periodic job. Times are Unix milliseconds.
+pub struct Schedule {
+    /// The cron expression, or the period as a number of milliseconds.
+    pub definition: String,
+    pub last_success: Option<LastSuccess>,
+    /// The tick of the last attempt.
+    pub tick_ms: u64,
+    /// How many attempts that tick has used.
+    pub attempts: u32,
+    pub is_running: bool,
+    /// True if a tick has passed without a success, or has been due for a minute without a run.
+    pub is_late: bool,
+    /// The last error since the last success.
+    pub error: Option<String>,
+}
+
 /// The last successful run of a periodic job.
 pub struct LastSuccess {
     /// The tick at which the run was due, in Unix milliseconds.
     pub tick_ms: u64,
     /// When it finished, in Unix milliseconds.
     pub finished_ms: u64,
-    /// `None` for a cron job.
-    pub period: Option<Duration>,
     /// The owner label of the process that ran it.
     pub owner: String,
 }
 
-impl LastSuccess {
-    fn new(record: Record) -> Option<Self> {
-        let (period_ms, owner) = record.text.split_once(' ')?;
-        Some(Self {
-            tick_ms: record.number,
-            finished_ms: record.written_ms,
-            period: Some(Duration::from_millis(period_ms.parse().ok()?)).filter(|period| !period.is_zero()),
-            owner: owner.to_owned(),
-        })
-    }
+/// Returns the periodic job `key`.
+pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>, LockError> {
+    let store = locks.0.context.capabilities.schedules(&key)?;
+    let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
+    let read = async |name: &str| Records::read(&**store, name, &deadline).await;
+    let records = locks.request(key.clone(), read).await?;
+    let (Some(definition), success, attempt) = (records.definition, records.success, records.attempt) else {
+        return Ok(None);
+    };
+    let is_running = attempt.state == AttemptState::Running && locks.inspect(key).await?.is_some();
+    let is_late = Ticks::parse(&definition.text).is_some_and(|ticks| {
+        let done_ms = definition
+            .number
+            .max(success.as_ref().map_or(0, |success| success.number));
+        let (_, due_ms) = ticks.around(done_ms.min(records.now_ms));
+        ticks.around(due_ms).1 <= records.now_ms || (!is_running && due_ms + 60_000 < records.now_ms)
+    });
+    Ok(Some(Schedule {
+        definition: definition.text,
+        last_success: success.map(|success| LastSuccess {
+            tick_ms: success.number,
+            finished_ms: success.written_ms,
+            owner: success.text,
+        }),
+        tick_ms: attempt.tick_ms,
+        attempts: attempt.count,
+        is_running,
+        is_late,
+        error: Some(attempt.error).filter(|error| !error.is_empty()),
+    }))
 }
 
-/// Returns the last successful run of the periodic job `key`.
-pub async fn last_success(locks: &LockManager, key: Key) -> Result<Option<LastSuccess>, LockError> {
-    let schedules = locks.0.context.capabilities.schedules(&key)?;
+/// Gives the last tick of the periodic job `key` its attempts back. Returns false if that tick has
+/// succeeded, or if the job has never run.
+pub async fn retry_schedule(locks: &LockManager, key: Key) -> Result<bool, LockError> {
+    let store = locks.0.context.capabilities.schedules(&key)?;
     let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
-    let read = async |name: &str| {
-        retry_transient(&deadline, || schedules.read(name, RecordKind::Success, deadline.left())).await
+    let retry = async |name: &str| {
+        let mut attempt = Records::read(&**store, name, &deadline).await?.attempt;
+        if attempt.error.is_empty() && attempt.state == AttemptState::Ended {
+            return Ok(false);
+        }
+        // Supersede the records of an attempt that is running, or is just starting.
+        (attempt.number, attempt.count, attempt.state) = (attempt.number + 4, 0, AttemptState::Requested);
+        let record = attempt.record(millis(RETENTION));
+        retry_transient(&deadline, || store.write(name, &record, deadline.left())).await?;
+        Ok(true)
     };
-    Ok(locks.request(key, read).await?.1.and_then(LastSuccess::new))
+    locks.request(key, retry).await
 }
 
 /// Tells the workers about a change that an operator made to the queue, so that they log it.

@@ -202,3 +202,24 @@ async fn worker_reports_job_counts_by_state() {
     within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
     assert!(value("queue_jobs", "state=\"dead\"").is_nan(), "nobody counts any more");
 }
+
+#[tokio::test]
+async fn schedule_is_overdue_until_its_tick_succeeds_or_it_ends() {
+    const DECADES: Duration = Duration::from_secs(1_000_000_000);
+    let (locks, is_mended) = (locks(), std::sync::Arc::new(tokio::sync::Notify::new()));
+    let failing = locks.lock("a").name("reports").attempts(1);
+    let failing = spawn(failing.every(DECADES, async |_| Err("no space left")));
+    let mended = std::sync::Arc::clone(&is_mended);
+    spawn(locks.lock("b").name("reports").every(DECADES, move |_| {
+        let mended = std::sync::Arc::clone(&mended);
+        async move {
+            mended.notified().await;
+            Ok::<_, String>(())
+        }
+    }));
+    until("schedule_overdue", r#"lock="reports""#, 2.0).await;
+    is_mended.notify_one();
+    until("schedule_overdue", r#"lock="reports""#, 1.0).await;
+    failing.abort();
+    until("schedule_overdue", r#"lock="reports""#, 0.0).await;
+}

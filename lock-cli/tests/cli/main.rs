@@ -10,5 +10,6 @@
 mod browser;
 mod commands;
 mod page;
+mod schedules;
 mod show;
 mod support;

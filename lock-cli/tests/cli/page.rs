@@ -12,7 +12,8 @@ use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::support::{dead_letter, lead, program, tied_transaction, web_1};
+use crate::show::{enqueue, fail_once, remind};
+use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, tied_transaction, web_1};
 
 /// A running `distributed-lock serve`.
 struct Served {
@@ -102,6 +103,50 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
         let (status, answer) = post(&served, path, "content-type: application/json\r\n", body);
         assert!(status == 403 && answer.contains("--allow-changes"), "{status} {answer}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    let mut guards = Vec::new();
+    for id in 1_000..2_000 {
+        guards.push(locks.lock(format!("mail:{id}")).acquire().await.unwrap());
+        enqueue(&locks, id).await;
+    }
+    let ticket = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
+    fail_once(&locks, ticket).await;
+    enqueue(&locks, 7).await;
+    failing_schedule(&locks, "report");
+    spawn(locks.lock("sweep").every(DECADES, async |_| Ok::<_, String>(())));
+    let (served, browser) = (serve(&server, &[]), Browser::start(1000, 900, "light").await);
+    let page = &browser.client;
+    page.goto(&served.url).await.unwrap();
+    let until_in = async |id: &str, what: &str| {
+        let section = page.find(Locator::Id(id)).await.unwrap();
+        eventually(what, TIMEOUT, async || section.text().await.unwrap().contains(what)).await;
+    };
+    until_in("problems", "the disk is full (2 attempts").await;
+    until_in("problems", "the mailbox 7 is full").await;
+    until_in("schedules", "sweep").await;
+    until_in("jobs", "waits for web-1").await;
+    until_in("jobs-title", "902 more").await;
+    let fits = "return document.getElementById('problems').getBoundingClientRect().bottom < innerHeight";
+    assert_eq!(run_script(page, fits).await, true);
+
+    let input = page.find(Locator::Id("key")).await.unwrap();
+    for (key, what) in [
+        ("nothing", "Nobody holds this lock."),
+        ("report", "the disk is full"),
+        ("mail:1999", "waits for web-1"),
+        ("mail:7", "the mailbox 7 is full"),
+    ] {
+        input.clear().await.unwrap();
+        input.send_keys(&format!("{key}\n")).await.unwrap();
+        until_in("found-title", &format!("{key} at")).await;
+        until_in("found", what).await;
+    }
+    until_in("found", "behind an earlier job").await;
 }
 
 /// Waits until the entry for the lock `key` contains `what`. Returns the entry's whole text, and
@@ -235,7 +280,7 @@ async fn buttons_retry_dead_letter_and_release_lock() {
         page.find(Locator::XPath(&button)).await.unwrap().click().await.unwrap();
     };
     click("mail:7").await;
-    until_gone(page, "mail:7").await;
+    until_gone(page, "the mail server refuses 7").await;
     assert_eq!(locks.queue().counts().await.unwrap().due, 1);
 
     click("job").await;

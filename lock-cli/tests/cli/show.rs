@@ -21,11 +21,11 @@ async fn charge(locks: &LockManager, id: u32) -> Result<(String, u128), LockErro
 }
 
 #[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 5, delay = "1h", manager = locks)]
-async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
+pub(crate) async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
     Err(format!("the mailbox {id} is full").into())
 }
 
-async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
+pub(crate) async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
     let Ok(Outcome::Queued(ticket)) = remind(locks, id).await else {
         panic!("the lock is taken, or an earlier job is unfinished");
     };
@@ -37,6 +37,12 @@ async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
     let ticket = enqueue(locks, id).await;
     guard.release().await.unwrap();
+    fail_once(locks, ticket).await;
+    ticket
+}
+
+/// Runs a worker until the job's first attempt has failed.
+pub(crate) async fn fail_once(locks: &LockManager, ticket: Ticket) {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the first attempt has failed", TIMEOUT, async || {
@@ -45,7 +51,6 @@ async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     .await;
     drop(stop);
     within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
-    ticket
 }
 
 /// Runs `show --json`, and parses its output.

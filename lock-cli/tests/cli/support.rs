@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::process::Command;
+use std::time::Duration;
 
 use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::postgres::Tie;
@@ -95,4 +96,14 @@ pub(crate) async fn tied_transaction(url: &str, lease: &Lease) -> (Client, i32) 
         .unwrap();
     let row = client.query_typed_one("SELECT pg_backend_pid()", &[]).await.unwrap();
     (client, row.get(0))
+}
+
+/// A period whose current tick lasts from 2009 to 2049.
+pub(crate) const DECADES: Duration = Duration::from_secs(40 * 365 * 86_400);
+
+/// Runs a schedule whose first two runs fail, which uses up its attempts.
+pub(crate) fn failing_schedule(locks: &LockManager, key: &str) -> JoinHandle<Result<(), LockError>> {
+    let mut results = [Err("the disk is full"); 2].into_iter();
+    let job = move |_| std::future::ready(results.next().unwrap_or(Ok(())));
+    spawn(locks.lock(key).attempts(2).every(DECADES, job))
 }

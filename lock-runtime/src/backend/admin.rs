@@ -53,6 +53,8 @@ pub enum Search {
     Namespaces,
     /// The namespaces, and the names of locks.
     Everything,
+    /// The names of the locks of periodic jobs, and at least their namespaces.
+    Schedules,
 }
 
 /// One page of a scan.

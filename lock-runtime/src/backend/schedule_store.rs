@@ -15,8 +15,8 @@ pub(crate) trait ScheduleStore: Send + Sync {
         timeout: Duration,
     ) -> BackendFuture<'a, (u64, Option<Record>)>;
 
-    /// Replaces the record, unless the stored record has the same or a larger number. A late or
-    /// repeated write is therefore harmless.
+    /// Replaces the record, unless the stored record has a larger number. A late or repeated write
+    /// is therefore harmless.
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()>;
 
     /// Deletes the record. Returns true if there was one.
@@ -26,17 +26,22 @@ pub(crate) trait ScheduleStore: Send + Sync {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum RecordKind {
-    /// The last successful run. Its number is the tick, and its text `<period_ms> <owner>`. The
-    /// period of a cron job is 0.
+    /// The cron expression, or the period in ms. Its number is the start of the latest replica
+    /// that has changed the text.
+    Definition,
+    /// The last successful run. Its number is the tick, and its text the owner label.
     Success,
-    /// The last attempt. Its number grows with each write, and its text is `<tick_ms> <attempts>`.
+    /// The last attempt. Its number grows with each write, and its text is an `Attempt`.
     Attempt,
 }
 
 impl RecordKind {
+    pub(crate) const ALL: [Self; 3] = [Self::Definition, Self::Success, Self::Attempt];
+
     #[cfg(any(feature = "redis", feature = "postgres"))]
     pub(crate) const fn name(self) -> &'static str {
         match self {
+            Self::Definition => "schedule",
             Self::Success => "success",
             Self::Attempt => "attempt",
         }

@@ -3,7 +3,7 @@
 pub(crate) mod outage_log;
 pub(crate) mod warnings;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +54,8 @@ pub(crate) struct ManagerContext {
     pub(crate) wait_for_release: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::job_settings::JobSettings,
+    /// The keys of the periodic jobs that this manager runs.
+    pub(crate) schedules: Mutex<HashSet<String>>,
     pub(crate) outage: Outage,
     pub(crate) warnings: Warnings,
     pub(crate) late_renewals: Mutex<LogThrottle>,
@@ -90,6 +92,7 @@ impl ManagerContext {
             default_ttl: DEFAULT_TTL,
             default_wait: None,
             outage_timeout: Duration::MAX,
+            schedules: Mutex::default(),
             outage: Outage::default(),
             warnings: Warnings::default(),
             late_renewals: Mutex::default(),

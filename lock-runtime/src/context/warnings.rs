@@ -18,8 +18,7 @@ pub(crate) enum Warning {
     ReleasedLate,
     CandidateRefused,
     RunFailed,
-    /// Separate from `RunFailed`, so that frequent retries cannot suppress this warning.
-    LastRunFailed,
+    TicksSkipped,
     SuccessNotRecorded,
     #[cfg(feature = "once")]
     NotCached,

@@ -6,4 +6,5 @@ mod candidate;
 #[cfg(feature = "cron")]
 mod cron;
 mod lead;
-mod periodic;
+pub(crate) mod periodic;
+pub(crate) mod records;

@@ -1,9 +1,9 @@
 //! `every`: periodic jobs that succeed once per tick, on any one replica.
 //!
-//! A tick is a time at which the job is due. The server stores the last tick that succeeded, and
-//! the last attempt. Each replica sleeps until the next tick or the end of the backoff, and then
-//! tries to acquire the lock. The replica that gets it checks the records again, counts its
-//! attempt, runs the job, and records the outcome before it releases the lock.
+//! A tick is a time at which the job is due. The server stores the schedule, the last tick that
+//! succeeded, and the last attempt. Each replica sleeps until the next tick or the end of the
+//! backoff, and then tries to acquire the lock. The replica that gets it checks the records again,
+//! counts its attempt, runs the job, and records the outcome before it releases the lock.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -13,23 +13,24 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt;
-use futures_util::future::try_join;
 use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
+use super::records::{Attempt, AttemptState, Records};
 use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleStore, retry_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
-use crate::error::LockError;
+use crate::error::{LockError, LostReason, storable};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
 use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost};
 use crate::request::LockRequest;
 use crate::telemetry;
+use crate::telemetry::metrics::OverdueGauge;
 
 /// The minimum and maximum interval at which a replica polls while another replica runs the job.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
@@ -41,16 +42,22 @@ const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration
 const MAX_POLLING: Duration = Duration::from_secs(10);
 /// The initial and the maximum delay between the attempts of one tick. It doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
-/// A sleeping replica reads the server's clock again after this long, because clocks drift.
-const MAX_SLEEP: Duration = Duration::from_secs(60);
+/// A sleeping replica reads the records again after this long, because clocks drift, and because an
+/// operator's retry must start within a minute.
+const MAX_SLEEP: Duration = Duration::from_secs(50);
 /// The server keeps the records of a job for two periods plus this duration, so
 /// that operators can see when a job stopped running.
-const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub(crate) const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const INTERRUPTED: &str =
+    "the run has no result: its process was killed, its future was dropped, or its lease was lost";
 
 impl LockRequest {
     /// Limits how often [`every`](Self::every) or `cron` runs the job for one tick, across all
-    /// replicas. A run that crashes counts as an attempt. The limit must be at least one. Default:
-    /// attempts continue until the next tick is due.
+    /// replicas. The limit must be at least one. Default: attempts continue until the next tick is
+    /// due.
+    ///
+    /// A run that crashes, or whose future is dropped, counts as an attempt. A run that
+    /// [`shutdown`](crate::LockManager::shutdown) stops does not, so end a schedule with that.
     ///
     /// An outage just before the run can also use up an attempt. With a limit of 1, the tick may
     /// then not run at all.
@@ -93,7 +100,8 @@ impl LockRequest {
     ///   with [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
     ///   is due, or up to [`attempts`](Self::attempts). The backoff starts at 1 s, and doubles up
-    ///   to an hour. The lock is free in between. Failures are logged as warnings.
+    ///   to an hour. The lock is free in between. Failures are logged as warnings, and
+    ///   `distributed-lock schedules` shows the last one.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
     /// - During a shutdown, no new run starts. The current run has the grace period to finish.
@@ -104,8 +112,11 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// These errors are returned before `job` is called. An outage is not an error.
+    /// These errors are returned before `job` is called, and also logged. An outage is not an
+    /// error.
     ///
+    /// - [`LockError::InvalidOption`] if this manager already runs a schedule with this key. To
+    ///   replace a spawned schedule, abort its task, and await it.
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
     ///   milliseconds, or if `attempts` is 0.
     /// - [`LockError::InvalidOption`] if the request has several keys, or sets
@@ -137,7 +148,7 @@ impl LockRequest {
 }
 
 /// When a job is due. Times are milliseconds since 1970, by the server's clock.
-pub(super) enum Ticks {
+pub(crate) enum Ticks {
     Every(u64),
     #[cfg(feature = "cron")]
     Cron(Box<super::cron::Calendar>),
@@ -145,7 +156,7 @@ pub(super) enum Ticks {
 
 impl Ticks {
     /// Returns the latest tick that is not after `now_ms`, and the next one.
-    fn around(&self, now_ms: u64) -> (u64, u64) {
+    pub(crate) fn around(&self, now_ms: u64) -> (u64, u64) {
         match self {
             Self::Every(period) => (now_ms / period * period, (now_ms / period + 1) * period),
             // `around` fails only at the end of the supported calendar, in thousands of years.
@@ -154,15 +165,22 @@ impl Ticks {
         }
     }
 
-    const fn is_cron(&self) -> bool {
-        self.period_ms().is_none()
+    /// The inverse of `definition`.
+    #[cfg(feature = "__admin")]
+    pub(crate) fn parse(definition: &str) -> Option<Self> {
+        match definition.parse() {
+            Ok(period) => (1..=millis(MAX_DURATION))
+                .contains(&period)
+                .then_some(Self::Every(period)),
+            Err(_) => Some(Self::Cron(Box::new(super::cron::Calendar::parse(definition).ok()?))),
+        }
     }
 
-    const fn period_ms(&self) -> Option<u64> {
+    fn definition(&self) -> String {
         match self {
-            Self::Every(period) => Some(*period),
+            Self::Every(period) => period.to_string(),
             #[cfg(feature = "cron")]
-            Self::Cron(_) => None,
+            Self::Cron(calendar) => calendar.expression.clone(),
         }
     }
 }
@@ -171,30 +189,45 @@ impl Ticks {
 pub(super) async fn run<F, E>(
     request: LockRequest,
     ticks: Result<Ticks, (&'static str, String)>,
-    mut job: impl FnMut(SystemTime) -> F,
+    job: impl FnMut(SystemTime) -> F,
 ) -> Result<(), LockError>
 where
     F: Future<Output = Result<(), E>>,
     E: Display,
 {
-    let mut schedule = Schedule::new(request, ticks)?;
+    let redact = request.manager.0.context.redact_keys;
+    let ended = async { run_schedule(Schedule::new(request, ticks)?, job).await }.await;
+    // The future is often spawned and never awaited.
+    ended.inspect_err(|error| telemetry::stopped("a periodic job", error, redact))
+}
+
+async fn run_schedule<F, E>(mut schedule: Schedule, mut job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
+where
+    F: Future<Output = Result<(), E>>,
+    E: Display,
+{
     let context = Arc::clone(schedule.candidate.context());
     loop {
-        let (handle, attempt) = match until_shutdown(&context, schedule.next_run()).await {
+        let (mut handle, mut attempt) = match until_shutdown(&context, schedule.next_run()).await {
             None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
             Some(next) => next?,
         };
+        // A shutdown must wait until the outcome is recorded.
+        handle.delay_shutdown();
         // Declare `handle` before `body`, so that dropping this future cancels the job before
         // releasing the lock.
         let mut handle = Some(handle);
         // Store the job's result outside `body`. `run_while_held` discards the body's output if the
         // lease has just expired, but a successful run must still be recorded.
         let (mut counted, mut outcome) = (None, None);
-        {
+        let lost = {
             let body = pin!(async {
                 // Record the attempt inside the body, so that a shutdown cannot stop the job
                 // between this write and the start of the run.
-                if counted.insert(schedule.write_attempt(attempt).await).is_err() {
+                if counted
+                    .insert(schedule.write_now(attempt.record(schedule.retention_ms())).await)
+                    .is_err()
+                {
                     return;
                 }
                 let time = UNIX_EPOCH + Duration::from_millis(attempt.tick_ms);
@@ -203,11 +236,16 @@ where
                 let caught = AssertUnwindSafe(running).catch_unwind().await;
                 outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
             });
-            let _ = run_while_held(&mut handle, OnLost::Abort, body).await;
-        }
-        match (counted, outcome.unwrap_or_else(|| Err("the lease was lost".to_owned()))) {
-            (Some(Ok(())), Ok(())) => schedule.record_success(attempt, handle).await,
-            (Some(Ok(())), Err(error)) => schedule.record_failure(attempt, handle, &error).await,
+            run_while_held(&mut handle, OnLost::Abort, body).await.err()
+        };
+        match (counted, outcome) {
+            (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, handle).await,
+            (_, Some(Err(error))) => schedule.record_failure(attempt, handle, &error).await,
+            _ if lost == Some(LostReason::Shutdown) => {
+                (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
+                schedule.record_end(attempt, handle).await;
+            }
+            (Some(Ok(())), None) => schedule.record_failure(attempt, handle, "the lease was lost").await,
             (Some(Err(LockError::Unavailable { reason, .. })), _) => {
                 drop(run::end(handle, Ok(())).await);
                 until_shutdown(&context, schedule.candidate.back_off(&reason)).await;
@@ -218,39 +256,14 @@ where
     }
 }
 
-/// A run of the job, as the server records it.
-#[derive(Clone, Copy, Default)]
-struct Attempt {
-    /// The sequence number of the record. Each attempt adds 2, so that a failure can be recorded as
-    /// `number + 1`.
-    number: u64,
-    tick_ms: u64,
-    /// The attempt's number within its tick, from 1. A new cron job is recorded with 0, which means
-    /// that ticks up to `tick_ms` are skipped.
-    count: u32,
-}
-
-impl Attempt {
-    /// Parses a record. Also returns the time at which it was written: at the attempt's start, or
-    /// at its failure.
-    fn parse(record: &Record) -> Option<(Self, u64)> {
-        let (tick_ms, count) = record.text.split_once(' ')?;
-        let attempt = Self {
-            number: record.number,
-            tick_ms: tick_ms.parse().ok()?,
-            count: count.parse().ok()?,
-        };
-        Some((attempt, record.written_ms))
-    }
-
-    fn backoff(self) -> Duration {
-        let factor = 2_u32.saturating_pow(self.count.saturating_sub(1));
-        BACKOFF.0.saturating_mul(factor).min(BACKOFF.1)
-    }
-}
-
 enum Next {
-    Run(Attempt),
+    /// The tick `tick_ms` is due.
+    Due {
+        tick_ms: u64,
+        last: Attempt,
+        /// Earlier ticks after this time have had no attempt.
+        covered_ms: u64,
+    },
     Sleep(Duration),
 }
 
@@ -263,8 +276,14 @@ struct Schedule {
     key: Key,
     ticks: Ticks,
     max_attempts: u32,
-    /// The server's time when this replica first read it.
-    first_read_ms: Option<u64>,
+    started: BootInstant,
+    /// `started` by the server's clock, once that has been read.
+    started_ms: Option<u64>,
+    /// The last tick that this replica knows to have succeeded, and who ran it. The server may not
+    /// have that record, after an outage or a loss of data.
+    success: Option<(u64, String)>,
+    has_reported_difference: bool,
+    overdue: OverdueGauge,
     /// The interval between the current tick and the next, as of the last read.
     period: Duration,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
@@ -274,6 +293,12 @@ struct Schedule {
     /// fail only here.
     must_yield: bool,
     clock_warnings: LogThrottle,
+}
+
+impl Drop for Schedule {
+    fn drop(&mut self) {
+        self.candidate.context().schedules.lock().remove(self.key.as_str());
+    }
 }
 
 impl Schedule {
@@ -292,14 +317,26 @@ impl Schedule {
         let candidate = Candidate::new(manager, keys, &options)?;
         let mut key = candidate.key().clone();
         candidate.context().add_namespace(&mut key)?;
+        let store = Arc::clone(candidate.context().capabilities.schedules(&key)?);
+        // Schedules with one key share their records, so the success of one would count for both.
+        if !candidate.context().schedules.lock().insert(key.as_str().to_owned()) {
+            let reason = "this manager already runs a schedule with this key; give each schedule its own key, as in \
+                `lock(\"sync:often\")` and `lock(\"sync:nightly\")`, and if their runs must not overlap, acquire a \
+                common lock inside both jobs: `locks.lock(\"sync\").wait_forever().run(…)`";
+            return Err(LockError::invalid_option(Some(&key), "key", reason));
+        }
         Ok(Self {
-            store: Arc::clone(candidate.context().capabilities.schedules(&key)?),
+            store,
+            started: candidate.background.clock.now(),
+            overdue: OverdueGauge::new(options.site.name),
             candidate,
             options,
             key,
             ticks,
             max_attempts,
-            first_read_ms: None,
+            started_ms: None,
+            success: None,
+            has_reported_difference: false,
             period: Duration::ZERO,
             polling_since: None,
             must_yield: false,
@@ -323,7 +360,10 @@ impl Schedule {
             match self.try_start().await {
                 Ok(Ok(run)) => return Ok(run),
                 Ok(Err(delay)) => self.candidate.background.sleep(delay).await,
-                Err(LockError::Unavailable { reason, .. }) => self.candidate.back_off(&reason).await,
+                Err(LockError::Unavailable { reason, .. }) => {
+                    self.overdue.set(true);
+                    self.candidate.back_off(&reason).await;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -354,63 +394,130 @@ impl Schedule {
         self.polling_since = None;
         // Check the schedule again under the lock, because the previous holder may have just
         // completed this tick.
-        let not_run = match self.read().await {
-            Ok(Next::Run(attempt)) => return Ok(Ok((handle, attempt))),
-            Ok(Next::Sleep(delay)) => Ok(Err(delay)),
-            Err(error) => Err(error),
+        let (tick_ms, mut last, covered_ms) = match self.read().await? {
+            Next::Due {
+                tick_ms,
+                last,
+                covered_ms,
+            } => (tick_ms, last, covered_ms),
+            Next::Sleep(delay) => {
+                drop(handle.release());
+                return Ok(Err(delay));
+            }
         };
-        drop(handle.release());
-        not_run
+        if last.state == AttemptState::Running {
+            if last.tick_ms == tick_ms && last.count >= self.max_attempts {
+                self.record_failure(last, Some(handle), INTERRUPTED).await;
+                return Ok(Err(Duration::ZERO));
+            }
+            INTERRUPTED.clone_into(&mut last.error);
+        }
+        if last.tick_ms != tick_ms {
+            // Only now is it known that the previous tick gets no other attempt.
+            if matches!(last.state, AttemptState::Running | AttemptState::Failed) {
+                self.log_last_failure(&last);
+            }
+            let (context, (_, first_ms)) = (self.candidate.context(), self.ticks.around(covered_ms));
+            if first_ms < tick_ms
+                && let Some(suppressed) = context.warnings.admit(Warning::TicksSkipped)
+            {
+                telemetry::ticks_skipped(&self.key, context.redact_keys, first_ms, tick_ms, suppressed);
+            }
+            last.count = 0;
+        }
+        let attempt = Attempt {
+            number: last.number + 2,
+            tick_ms,
+            count: last.count + 1,
+            state: AttemptState::Running,
+            error: last.error,
+        };
+        Ok(Ok((handle, attempt)))
     }
 
     /// Asks the server whether an attempt is due.
     async fn read(&mut self) -> Result<Next, LockError> {
+        let uptime_ms = millis(self.now().since(self.started));
         let deadline = Deadline::after(&self.candidate.background, REPLY_TIMEOUT);
-        let (store, name, deadline) = (&self.store, self.key.name(), &deadline);
-        let read = |kind| retry_transient(deadline, move || store.read(name, kind, deadline.left()));
-        let records = unconstrained(try_join(read(RecordKind::Success), read(RecordKind::Attempt))).await;
-        let ((_, success), (now_ms, attempt)) = records.map_err(|failure| failure.into_lock_error(&self.key))?;
+        let records = unconstrained(Records::read(&*self.store, self.key.name(), &deadline)).await;
+        let records = records.map_err(|failure| failure.into_lock_error(&self.key))?;
+        let (now_ms, last) = (records.now_ms, records.attempt);
         let (tick_ms, next_ms) = self.ticks.around(now_ms);
         self.period = Duration::from_millis(next_ms - tick_ms);
         let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms).min(MAX_SLEEP));
-        let first_read_ms = *self.first_read_ms.get_or_insert(now_ms);
-        if let Some(success) = success.as_ref().filter(|success| success.number >= tick_ms) {
-            if success.number > now_ms && self.clock_warnings.is_due(self.now()) {
-                let redact = self.candidate.context().redact_keys;
-                telemetry::success_in_future(&self.key, redact, success.number - now_ms);
+        let started_ms = *self.started_ms.get_or_insert(now_ms.saturating_sub(uptime_ms));
+        let stored = records.success.map(|success| (success.number, success.text));
+        if let Some((success_ms, _)) = stored.as_ref().filter(|(ms, _)| *ms > now_ms) {
+            if self.clock_warnings.is_due(self.now()) {
+                telemetry::success_in_future(&self.key, self.candidate.context().redact_keys, success_ms - now_ms);
             }
             return Ok(sleep_until(next_ms));
         }
-        let (mut last, written_ms) = attempt.as_ref().and_then(Attempt::parse).unwrap_or_default();
-        if self.ticks.is_cron() && success.is_none() && attempt.is_none() {
-            // Register the new job, so that its first tick is caught up even if no replica is
-            // running at that time.
-            last.tick_ms = first_read_ms;
-            self.write_attempt(last).await?;
+        // Restore the success before the schedule, or a new replica would catch up on the tick.
+        match self.success.clone().filter(|(ms, _)| *ms <= now_ms) {
+            Some((ms, owner)) if stored.as_ref().is_none_or(|stored| stored.0 < ms) => {
+                self.write_now(self.new_record(RecordKind::Success, ms, owner)).await?;
+            }
+            _ => self.success = stored,
         }
+        let since_ms = self.register(records.definition, started_ms, now_ms).await?;
+        let success_ms = self.success.as_ref().map(|(ms, _)| *ms);
+        let has_begun = last.tick_ms == tick_ms || last.state == AttemptState::Requested;
+        let is_before_job = tick_ms <= since_ms && !has_begun && !matches!(self.ticks, Ticks::Every(_));
+        let is_done = is_before_job || success_ms >= Some(tick_ms);
+        self.overdue.set(!is_done);
         let count = if last.tick_ms == tick_ms { last.count } else { 0 };
-        let is_before_job = last.count == 0 && tick_ms <= last.tick_ms && self.ticks.is_cron();
         // During a deploy, other replicas may have another schedule.
         let is_outdated = last.count > 0 && tick_ms < last.tick_ms;
-        if is_before_job || is_outdated || count >= self.max_attempts {
+        // If the last attempt is running, wait for the lock, to find out whether it is interrupted.
+        let is_exhausted = count >= self.max_attempts && last.state != AttemptState::Running;
+        if is_done || is_outdated || is_exhausted {
             return Ok(sleep_until(next_ms));
         }
-        let retry_ms = written_ms + millis(last.backoff());
+        let backoff = BACKOFF.0.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
+        let retry_ms = records.attempt_ms + millis(backoff.min(BACKOFF.1));
         if count > 0 && now_ms < retry_ms {
             return Ok(sleep_until(retry_ms));
         }
-        let (number, count) = (last.number + 2, count + 1);
-        Ok(Next::Run(Attempt { number, tick_ms, count }))
+        let covered_ms = since_ms.max(last.tick_ms).max(success_ms.unwrap_or(0));
+        Ok(Next::Due {
+            tick_ms,
+            last,
+            covered_ms,
+        })
     }
 
-    async fn write_attempt(&self, attempt: Attempt) -> Result<(), LockError> {
-        let written = unconstrained(self.write(self.attempt_record(attempt), REPLY_TIMEOUT)).await;
+    /// Stores this replica's schedule, and returns the time since which it applies. A cron job
+    /// catches up on a tick after that time, even if no replica was running then.
+    ///
+    /// During a deploy, replicas overwrite each other's schedule. The one that stays writes last.
+    async fn register(&mut self, stored: Option<Record>, started_ms: u64, now_ms: u64) -> Result<u64, LockError> {
+        let own = self.ticks.definition();
+        let (since_ms, must_write) = match stored {
+            None => (started_ms, true),
+            // Write the same record again before it expires.
+            Some(stored) if stored.text == own => (stored.number, stored.written_ms + millis(RETENTION / 2) < now_ms),
+            Some(stored) => {
+                if !std::mem::replace(&mut self.has_reported_difference, true) {
+                    telemetry::schedule_differs(&self.key, self.candidate.context().redact_keys, &own, &stored.text);
+                }
+                (started_ms.max(stored.number), true)
+            }
+        };
+        if must_write {
+            self.write_now(self.new_record(RecordKind::Definition, since_ms, own))
+                .await?;
+        }
+        Ok(since_ms.min(started_ms))
+    }
+
+    async fn write_now(&self, record: NewRecord) -> Result<(), LockError> {
+        let written = unconstrained(self.write(record, REPLY_TIMEOUT)).await;
         written.map_err(|failure| failure.into_lock_error(&self.key))
     }
 
-    fn attempt_record(&self, attempt: Attempt) -> NewRecord {
-        let text = format!("{} {}", attempt.tick_ms, attempt.count);
-        self.new_record(RecordKind::Attempt, attempt.number, text)
+    fn retention_ms(&self) -> u64 {
+        millis(self.period * 2 + RETENTION)
     }
 
     fn new_record(&self, kind: RecordKind, number: u64, text: String) -> NewRecord {
@@ -418,7 +525,7 @@ impl Schedule {
             kind,
             number,
             text,
-            retention_ms: millis(self.period * 2 + RETENTION),
+            retention_ms: self.retention_ms(),
         }
     }
 
@@ -449,46 +556,45 @@ impl Schedule {
         unconstrained(task).await.unwrap_or(Ok(()))
     }
 
-    /// Retries the write until shutdown, so that this replica never repeats the run.
-    async fn record_success(&mut self, Attempt { tick_ms, .. }: Attempt, mut handle: Option<LeaseHandle>) {
-        let context = Arc::clone(self.candidate.context());
+    /// If the write fails, [`read`](Self::read) repeats it.
+    async fn record_success(&mut self, tick_ms: u64, handle: Option<LeaseHandle>) {
+        let context = self.candidate.context();
         let timeout = self.options.ttl.unwrap_or(context.default_ttl).max(REPLY_TIMEOUT);
-        let text = format!("{} {}", self.ticks.period_ms().unwrap_or(0), context.owner);
-        loop {
-            let (record, is_first) = (
-                self.new_record(RecordKind::Success, tick_ms, text.clone()),
-                handle.is_some(),
-            );
-            let Err(failure) = self.write_and_release(record, timeout, handle.take()).await else {
-                return;
-            };
-            if is_first && let Some(suppressed) = context.warnings.admit(Warning::SuccessNotRecorded) {
-                telemetry::success_not_recorded(&self.key, context.redact_keys, tick_ms, &failure.reason, suppressed);
-            }
-            let delay = self.candidate.back_off(&failure.reason);
-            if until_shutdown(&context, delay).await.is_none() {
-                return;
-            }
+        let record = self.new_record(RecordKind::Success, tick_ms, context.owner.to_string());
+        self.success = Some((tick_ms, record.text.clone()));
+        self.overdue.set(false);
+        if let Err(failure) = self.write_and_release(record, timeout, handle).await
+            && let Some(suppressed) = context.warnings.admit(Warning::SuccessNotRecorded)
+        {
+            telemetry::success_not_recorded(&self.key, context.redact_keys, tick_ms, &failure.reason, suppressed);
         }
     }
 
     /// Logs and records a failed run. The backoff before the retry starts now.
     async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
         let context = self.candidate.context();
-        let (Attempt { tick_ms, count, .. }, key, redact) = (attempt, &self.key, context.redact_keys);
-        if count < self.max_attempts {
-            if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
-                telemetry::periodic_run_failed(key, redact, tick_ms, count, error, suppressed);
-            }
-        } else if let Some(suppressed) = context.warnings.admit(Warning::LastRunFailed) {
-            telemetry::last_periodic_run_failed(key, redact, tick_ms, count, error, suppressed);
+        attempt.state = AttemptState::Failed;
+        attempt.error = storable(if error.is_empty() { "the job failed" } else { error });
+        if attempt.count >= self.max_attempts {
+            attempt.state = AttemptState::Ended;
+            self.log_last_failure(&attempt);
+        } else if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
+            let (key, redact) = (&self.key, context.redact_keys);
+            telemetry::periodic_run_failed(key, redact, attempt.tick_ms, attempt.count, error, suppressed);
         }
+        self.record_end(attempt, handle).await;
+    }
+
+    async fn record_end(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>) {
         attempt.number += 1;
-        // If the write fails, the backoff counts from the start of the attempt, as after a crash.
-        drop(
-            self.write_and_release(self.attempt_record(attempt), REPLY_TIMEOUT, handle)
-                .await,
-        );
+        let record = attempt.record(self.retention_ms());
+        // If the write fails, the next replica treats the run as interrupted.
+        drop(self.write_and_release(record, REPLY_TIMEOUT, handle).await);
         self.must_yield = true;
+    }
+
+    fn log_last_failure(&self, attempt: &Attempt) {
+        let redact = self.candidate.context().redact_keys;
+        telemetry::tick_failed(&self.key, redact, attempt.tick_ms, attempt.count, &attempt.error);
     }
 }

@@ -7,14 +7,14 @@
 //! | [`web_services`] | **a locked axum handler**, errors, disconnects, streams, shutdown |
 //! | [`lock_modes`] | semaphores, read-write locks, several keys |
 //! | [`leaders`] | **a nightly job**, leader election |
-//! | [`jobs`] | the job queue and its workers |
+//! | [`jobs`] | **webhooks in order**, the job queue and its workers |
 //! | [`testing`] | parallel tests, with and without a server |
 //! | [`redis`] | URLs, failovers, TLS, permissions |
 //! | [`postgres`] | TLS, poolers, the schema |
 //! | [`stores`] | etcd, Kubernetes, your own store |
 //! | [`production`] | a checklist, sizing, the CLI, logs, metrics |
 //! | [`troubleshooting`] | causes and fixes, by symptom |
-//! | [`migration`] | from a hand-written lock, advisory locks, Redisson, ShedLock or rslock |
+//! | [`migration`] | from a hand-written lock, advisory locks, Redisson, ShedLock or rslock; cron dialects |
 //!
 //! The page of [`distributed_lock`] lists the attribute's options and errors.
 //!

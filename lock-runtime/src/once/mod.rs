@@ -35,12 +35,12 @@ pub struct ResultCodec<R> {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body. If
-    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes the records of its
-    /// last success and attempts, so that the job runs again in the current period. Returns true if
-    /// something was removed.
+    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes its records. Returns
+    /// true if something was removed.
     ///
-    /// A `cron` job counts as new afterwards, and may wait for its next planned time. A call that
-    /// is still retrying to store its result can bring it back, for up to one ttl.
+    /// A periodic job counts as new afterwards, but a running replica does not repeat a tick that
+    /// it knows to have succeeded. A call that is still retrying to store its result can bring it
+    /// back, for up to one ttl.
     ///
     /// ```
     /// use std::time::Duration;
@@ -65,8 +65,7 @@ impl LockManager {
         let schedules = self.0.context.capabilities.schedules(&key)?;
         self.request(key, async |name| {
             let result = results.forget(name, INSPECT_TIMEOUT);
-            let records =
-                [RecordKind::Attempt, RecordKind::Success].map(|kind| schedules.forget(name, kind, INSPECT_TIMEOUT));
+            let records = RecordKind::ALL.map(|kind| schedules.forget(name, kind, INSPECT_TIMEOUT));
             Ok(try_join_all(records.into_iter().chain([result])).await?.contains(&true))
         })
         .await

@@ -56,6 +56,33 @@ pub(crate) struct AcquireMetrics {
     pending: Option<recorded::PendingAcquire>,
 }
 
+/// Counts a periodic job for as long as its latest tick has not succeeded.
+pub(crate) struct OverdueGauge {
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "nothing is measured"))]
+    lock: &'static str,
+    is_overdue: bool,
+}
+
+impl OverdueGauge {
+    pub(crate) fn new(lock: &'static str) -> Self {
+        let is_overdue = false;
+        Self { lock, is_overdue }
+    }
+
+    pub(crate) fn set(&mut self, is_overdue: bool) {
+        #[cfg(feature = "metrics")]
+        ::metrics::gauge!(recorded::SCHEDULE_OVERDUE, "lock" => self.lock)
+            .increment(f64::from(is_overdue) - f64::from(self.is_overdue));
+        self.is_overdue = is_overdue;
+    }
+}
+
+impl Drop for OverdueGauge {
+    fn drop(&mut self) {
+        self.set(false);
+    }
+}
+
 #[cfg(not(feature = "metrics"))]
 #[allow(
     clippy::unused_self,
@@ -112,6 +139,7 @@ mod recorded {
     const HOLD_DURATION: &str = "distributed_lock.hold.duration";
     const HOLD_ACTIVE: &str = "distributed_lock.hold.active";
     const RENEWAL_MARGIN: &str = "distributed_lock.renewal.margin";
+    pub(super) const SCHEDULE_OVERDUE: &str = "distributed_lock.schedule.overdue";
     #[cfg(feature = "queue")]
     const QUEUE_JOBS: &str = "distributed_lock.queue.jobs";
     #[cfg(feature = "queue")]
@@ -136,6 +164,7 @@ mod recorded {
             Unit::Seconds,
             "The time left before a lease would have expired when its renewal was confirmed."
         );
+        describe_gauge!(SCHEDULE_OVERDUE, "Periodic jobs whose latest tick has not succeeded.");
         #[cfg(feature = "queue")]
         {
             describe_gauge!(QUEUE_JOBS, "Jobs in the queue.");

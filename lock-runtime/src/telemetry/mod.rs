@@ -243,18 +243,37 @@ pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt
     );
 }
 
-pub(crate) fn last_periodic_run_failed(
-    key: &Key,
-    redact: bool,
-    tick_ms: u64,
-    attempt: u32,
-    error: &str,
-    suppressed: u64,
-) {
+pub(crate) fn tick_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str) {
     warn!(
-        key = %shown(key, redact), tick_ms, attempt, error, suppressed,
-        "a periodic job failed and has used up its `attempts`; it will not run again until the next tick"
+        key = %shown(key, redact), tick_ms, attempt, error,
+        "a periodic job failed and has used up its `attempts` or its time; this tick will not run again"
     );
+}
+
+pub(crate) fn ticks_skipped(key: &Key, redact: bool, first_ms: u64, tick_ms: u64, suppressed: u64) {
+    warn!(
+        key = %shown(key, redact), first_ms, tick_ms, suppressed,
+        "a periodic job has skipped ticks, because its lock was held, the server was down, or no replica was running"
+    );
+}
+
+pub(crate) fn schedule_differs(key: &Key, redact: bool, schedule: &str, stored: &str) {
+    warn!(
+        key = %shown(key, redact), schedule, stored,
+        "this replica's schedule differs from the stored one, and a cron job skips its planned times before this \
+         replica's start; ignore this if a deploy is changing the schedule, and otherwise give each its own key"
+    );
+}
+
+/// Logs the error that has ended a periodic job or a worker.
+pub(crate) fn stopped(what: &str, error: &LockError, redact: bool) {
+    let error = match error.key().filter(|_| redact) {
+        Some(key) => error
+            .to_string()
+            .replace(&format!("`{key}`"), &shown(key, redact).to_string()),
+        None => error.to_string(),
+    };
+    tracing::error!(error, "{what} has stopped, and will not run in this process");
 }
 
 pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {

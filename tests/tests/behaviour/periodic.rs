@@ -6,9 +6,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lock_runtime::{LockError, LockManager, LockRequest};
 use lock_tests::common::{Count, Gate, LONG, free_soon, held, ms, soon};
+use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, each_backend, eventually, spawn};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
+use tracing::Level;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// A period whose current tick lasts from 2009 to 2049.
@@ -43,21 +45,26 @@ impl Successes {
     }
 }
 
+/// Returns a new manager on the in-memory backend `name`, as another process would have.
+fn replica_of(name: &str) -> LockManager {
+    LockManager::connect_lazy(format!("memory://periodic-{name}")).unwrap()
+}
+
 async fn succeed(_: SystemTime) -> Result<(), Infallible> {
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_tick_succeeds_once_while_replicas_start_and_stop() {
-    let (locks, successes) = (LockManager::in_memory(), Successes::default());
+    let (_keeps_records, successes) = (replica_of("start-and-stop"), Successes::default());
     let mut replicas = Vec::new();
     for _ in 0..3 {
-        replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
+        replicas.push(successes.replica(&replica_of("start-and-stop"), MINUTE, ms(9_000)));
         sleep(ms(22_000)).await;
     }
     for _ in 0..30 {
         replicas.remove(0).abort();
-        replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
+        replicas.push(successes.replica(&replica_of("start-and-stop"), MINUTE, ms(9_000)));
         sleep(MINUTE + ms(7_000)).await;
     }
     assert!(successes.ticks().len() > 32);
@@ -66,8 +73,8 @@ async fn each_tick_succeeds_once_while_replicas_start_and_stop() {
 
 #[tokio::test(start_paused = true)]
 async fn ticks_during_long_run_are_skipped() {
-    let (locks, successes) = (LockManager::in_memory(), Successes::default());
-    let _replicas = [(); 2].map(|()| successes.replica(&locks, MINUTE, MINUTE * 3));
+    let successes = Successes::default();
+    let _replicas = [(); 2].map(|()| successes.replica(&replica_of("long-run"), MINUTE, MINUTE * 3));
     sleep(MINUTE * 31).await;
     assert_eq!(successes.ticks().len(), 10);
     assert!(successes.steps().iter().all(|step| (3..=4).contains(step)));
@@ -103,7 +110,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         clock.abort();
 
         assert!(locks.forget("sweep").await.unwrap());
-        let third = successes.replica(other, DECADES, Duration::ZERO);
+        let third = successes.replica(locks, DECADES, Duration::ZERO);
         eventually("the tick runs again", TIMEOUT, async || successes.ticks() == [1]).await;
         third.abort();
     })
@@ -112,10 +119,10 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
 
 #[tokio::test(start_paused = true)]
 async fn backoff_is_shared_by_all_replicas() {
-    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let (locks, runs) = (replica_of("backoff"), Count::default());
     for _ in 0..20 {
         let runs = runs.clone();
-        spawn(locks.lock("sweep").every(DECADES, move |_| {
+        spawn(replica_of("backoff").lock("sweep").every(DECADES, move |_| {
             runs.add();
             async { Err("no space left") }
         }));
@@ -164,12 +171,15 @@ async fn attempt_limit_resets_at_each_tick() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_with_different_periods_do_not_reset_attempts() {
-    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let runs = Count::default();
     let replica = |period| {
-        locks.lock("sweep").attempts(2).every(period, async |_| {
-            runs.add();
-            Err("no space left")
-        })
+        replica_of("periods")
+            .lock("sweep")
+            .attempts(2)
+            .every(period, async |_| {
+                runs.add();
+                Err("no space left")
+            })
     };
     let replicas = async { tokio::join!(replica(DECADES), replica(DECADES / 4)) };
     assert!(timeout(MINUTE, replicas).await.is_err());
@@ -177,9 +187,9 @@ async fn replicas_with_different_periods_do_not_reset_attempts() {
 }
 
 /// Runs a replica of a cron job for `time`. Returns the ticks of its runs, in minutes since 1970.
-async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
+async fn cron_for(locks: &LockManager, expression: &str, time: Duration) -> Vec<u64> {
     let ticks = Mutex::new(Vec::new());
-    let job = locks.lock("report").cron("0 * * * *", async |tick| {
+    let job = locks.lock("report").cron(expression, async |tick| {
         ticks
             .lock()
             .unwrap()
@@ -190,16 +200,166 @@ async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
     ticks.into_inner().unwrap()
 }
 
-#[tokio::test(start_paused = true)]
-async fn cron_runs_latest_missed_tick_only_after_restart() {
-    let locks = LockManager::in_memory();
-    // The paused clock starts at an arbitrary time, so advance it to the start of an hour.
+async fn hourly(locks: &LockManager, time: Duration) -> Vec<u64> {
+    cron_for(locks, "0 * * * *", time).await
+}
+
+/// Advances the paused clock, which starts at an arbitrary time, to the first minute of an hour.
+async fn until_full_hour(locks: &LockManager) {
     let clock = Successes::default();
-    clock.replica(&locks, MINUTE * 60, Duration::ZERO);
+    clock.replica(locks, MINUTE * 60, Duration::ZERO);
     while clock.ticks().len() < 2 {
         sleep(MINUTE).await;
     }
+}
 
+#[tokio::test(start_paused = true)]
+async fn moved_cron_job_waits_for_its_next_time_and_then_catches_up() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    until_full_hour(&locks).await;
+    assert_eq!(cron_for(&locks, "11 * * * *", MINUTE * 30).await.len(), 1);
+    // The deploy, and a second replica of it.
+    assert!(cron_for(&locks, "21 * * * *", MINUTE * 5).await.is_empty());
+    assert!(cron_for(&locks, "21  * * * *", MINUTE * 5).await.is_empty());
+    let warnings = traces.events(|event| event.is_warning() && event.fields.say("21 * * * *"));
+    assert_eq!(warnings.len(), 1);
+    sleep(MINUTE * 50).await;
+    assert_eq!(cron_for(&locks, "21 * * * *", MINUTE).await[0] % 60, 21);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_and_new_expression_both_run_during_deploy() {
+    let (old, new) = (replica_of("deploy"), replica_of("deploy"));
+    until_full_hour(&old).await;
+    let (old, new) = tokio::join!(cron_for(&old, "12 * * * *", MINUTE * 90), async {
+        sleep(MINUTE * 30).await;
+        cron_for(&new, "22 * * * *", MINUTE * 60).await
+    });
+    assert_eq!((old.len(), new), (2, vec![old[1] + 10]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_catches_up_after_canary_with_another_expression() {
+    let (locks, canary) = (replica_of("canary"), replica_of("canary"));
+    until_full_hour(&locks).await;
+    tokio::join!(cron_for(&locks, "43 * * * *", MINUTE * 20), async {
+        sleep(MINUTE).await;
+        cron_for(&canary, "53 * * * *", MINUTE * 5).await
+    });
+    sleep(MINUTE * 30).await;
+    assert_eq!(cron_for(&locks, "43 * * * *", MINUTE).await[0] % 60, 43);
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipped_ticks_are_logged() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    let logged = || {
+        traces
+            .events(|event| event.fields.say("skipped ticks") && event.fields.say("held up"))
+            .len()
+    };
+    spawn(locks.lock("held up").every(MINUTE, succeed));
+    sleep(MINUTE * 5).await;
+    assert_eq!(logged(), 0);
+    locks.lock("held up").run(sleep(MINUTE * 3)).await.unwrap();
+    sleep(MINUTE * 5).await;
+    assert_eq!(logged(), 1);
+}
+
+#[tokio::test]
+async fn second_schedule_on_key_is_refused_until_first_has_ended() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    let often = spawn(locks.lock("two schedules").cron("*/5 * * * *", succeed));
+    tokio::task::yield_now().await;
+    let nightly = || locks.lock("two schedules").cron("0 0 * * *", succeed);
+    let error = soon("the refusal", nightly()).await.unwrap_err();
+    assert!(
+        matches!(error, LockError::InvalidOption { .. }) && error.to_string().contains("its own key"),
+        "{error}"
+    );
+    assert!(soon("another refusal", nightly()).await.is_err());
+    let logged = traces.events(|event| event.level == Level::ERROR && event.fields.say("two schedules"));
+    assert_eq!(logged.len(), 2);
+    often.abort();
+    assert!(often.await.is_err());
+    assert!(timeout(ms(10), nightly()).await.is_err());
+}
+
+#[tokio::test]
+async fn error_that_ends_schedule_or_worker_is_logged() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    spawn(locks.lock("report").cron("77 * * * *", succeed));
+    spawn(locks.lock("report").every(Duration::from_nanos(77), succeed));
+    spawn(locks.worker().job_ttl(ms(77)).run_until(std::future::pending::<()>()));
+    for text in ["77 * * * *", "is 77ns", "`job_ttl` is 77ms"] {
+        let is_logged = async || {
+            !traces
+                .events(|event| event.level == Level::ERROR && event.fields.say(text))
+                .is_empty()
+        };
+        eventually(text, TIMEOUT, is_logged).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_failure_of_each_tick_is_logged_for_every_job() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    until_full_hour(&locks).await;
+    for (number, attempts) in [2, u32::MAX].repeat(8).into_iter().enumerate() {
+        let request = locks.lock(format!("gives up {number}.")).attempts(attempts);
+        spawn(request.every(MINUTE * 60, async |_| Err("no space left")));
+    }
+    // Two ticks have passed, and the third has begun.
+    sleep(MINUTE * 130).await;
+    for (number, expected) in [3, 2].repeat(8).into_iter().enumerate() {
+        let texts = [&format!("gives up {number}."), "will not run again", "no space left"];
+        let logged = traces.events(|event| texts.iter().all(|text| event.fields.say(text)));
+        assert_eq!(logged.len(), expected, "{number}");
+    }
+}
+
+#[tokio::test]
+async fn run_that_shutdown_stops_uses_no_attempt() {
+    each_backend(async |fixture| {
+        let (locks, gate, successes) = (fixture.manager(), Gate::default(), Count::default());
+        let job = locks.lock("sweep").attempts(1).every(DECADES, async |tick| {
+            gate.pass().await;
+            succeed(tick).await
+        });
+        let standby = fixture.another_manager().lock("sweep").attempts(1);
+        let (ended, ()) = tokio::join!(job, async {
+            gate.entered().await;
+            let count = successes.clone();
+            let standby = spawn(standby.every(DECADES, move |tick| {
+                count.add();
+                succeed(tick)
+            }));
+            locks.shutdown(ms(50)).await;
+            eventually("the other replica's run", TIMEOUT, async || successes.get() == 1).await;
+            standby.abort();
+        });
+        ended.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_do_not_repeat_known_success_after_records_are_gone() {
+    let (locks, successes) = (replica_of("data-loss"), Successes::default());
+    let _replicas = [(); 2].map(|()| successes.replica(&replica_of("data-loss"), DECADES, ms(10)));
+    sleep(MINUTE * 2).await;
+    assert!(locks.forget("sweep").await.unwrap());
+    sleep(MINUTE).await;
+    // By now the replicas have restored the record, so a new one knows of the success, too.
+    let _new = successes.replica(&locks, DECADES, ms(10));
+    sleep(MINUTE * 10).await;
+    assert_eq!(successes.ticks(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_runs_latest_missed_tick_only_after_restart() {
+    let locks = LockManager::in_memory();
+    until_full_hour(&locks).await;
     assert!(hourly(&locks, MINUTE * 30).await.is_empty());
     sleep(MINUTE * 180).await;
     let made_up = hourly(&locks, MINUTE).await;
@@ -209,13 +369,15 @@ async fn cron_runs_latest_missed_tick_only_after_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn long_cron_runs_do_not_overlap() {
-    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    let runs = Count::default();
     let replica = || {
-        locks.lock("report").cron("*/5 * * * * *", async |tick| {
-            runs.add();
-            sleep(ms(80_000)).await;
-            succeed(tick).await
-        })
+        replica_of("long-cron")
+            .lock("report")
+            .cron("*/5 * * * * *", async |tick| {
+                runs.add();
+                sleep(ms(80_000)).await;
+                succeed(tick).await
+            })
     };
     let both = async { tokio::join!(replica(), replica()) };
     assert!(timeout(ms(230_000), both).await.is_err());
@@ -249,7 +411,7 @@ async fn invalid_cron_expression_fails_before_any_request() {
     for (expression, text) in [
         ("", "minute hour day month weekday"),
         ("0 6 * *", "minute hour day month weekday"),
-        ("0 0 6 * * * 2030", "minute hour day month weekday"),
+        ("0 0 6 * * * 2030", "remove the seventh field"),
         ("61 * * * *", "cannot parse \"61 * * * *\""),
         ("CRON_TZ=Europe/Atlantis 0 6 * * *", "\"Europe/Atlantis\" is unknown"),
         ("CRON_TZ=Europe/Berlin", "minute hour day month weekday"),
@@ -269,8 +431,9 @@ async fn invalid_cron_expression_fails_before_any_request() {
 #[tokio::test(start_paused = true)]
 async fn failing_replica_does_not_starve_healthy_replica() {
     for fails_after in [Duration::ZERO, ms(50_000), ms(70_000)] {
-        let (locks, successes) = (LockManager::in_memory(), Successes::default());
-        spawn(locks.lock("sweep").every(MINUTE, move |_| async move {
+        let (name, successes) = (format!("starve-{}", fails_after.as_secs()), Successes::default());
+        let locks = replica_of(&name);
+        spawn(replica_of(&name).lock("sweep").every(MINUTE, move |_| async move {
             sleep(fails_after).await;
             Err("a broken replica")
         }));

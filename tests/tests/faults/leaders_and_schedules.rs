@@ -8,7 +8,6 @@ use lock_runtime::{LockManager, current};
 use lock_tests::common::{Count, Gate, ms};
 use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, spawn, within};
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::timeout;
 
 use crate::support::{behind_proxy, redis};
 
@@ -123,8 +122,9 @@ async fn success_with_future_timestamp_blocks_ticks_and_warns() {
     let record = || server.keys().into_iter().find(|key| key.contains(":success:"));
     eventually("the record", TIMEOUT, async || record().is_some()).await;
     first.abort();
+    assert!(first.await.is_err());
     // Simulate a success that was recorded while the server's clock was far ahead.
-    server.cli(&["SET", &record().unwrap(), "9000000000000 9000000000000 100 host:1"]);
+    server.cli(&["SET", &record().unwrap(), "9000000000000 9000000000000 host:1"]);
     let second = job(ms(100));
     let is_warning = |event: &lock_tests::traces::Traced| event.fields.say("the server's clock went back");
     eventually("a warning", TIMEOUT, async || !traces.events(is_warning).is_empty()).await;
@@ -224,7 +224,14 @@ async fn crashed_attempts_back_off_and_are_limited_across_replicas() {
         crashes(fixture.manager()).await;
         crashes(fixture.another_manager()).await;
         assert!(began.elapsed() >= ms(990));
-        assert!(timeout(ms(2_500), crashes(fixture.manager())).await.is_err());
+        let is_crash = |event: &lock_tests::traces::Traced| event.fields.say("the run has no result");
+        let logged_crashes = || lock_tests::traces::Traces::of_process().events(is_crash).len();
+        let before = logged_crashes();
+        let is_logged = eventually("the last crash is logged", TIMEOUT, async || logged_crashes() > before);
+        tokio::select! {
+            () = crashes(fixture.manager()) => panic!("a third attempt"),
+            () = async { tokio::join!(is_logged, tokio::time::sleep(ms(2_500))); } => {}
+        }
         assert!(fixture.manager().forget("sweep").await.unwrap());
         crashes(fixture.manager()).await;
     })

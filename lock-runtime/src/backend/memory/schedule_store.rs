@@ -23,7 +23,7 @@ impl ScheduleStore for MemoryBackend {
             text: record.text.clone(),
         };
         let (mut records, key) = (self.store.schedules.lock(), (name.to_owned(), record.kind));
-        if records.get(&key).is_none_or(|old| old.number < new.number) {
+        if records.get(&key).is_none_or(|old| old.number <= new.number) {
             records.insert(key, new);
         }
         ready(Ok(()))

@@ -53,6 +53,8 @@ pub(super) enum Request<'a> {
         kind: &'a str,
         names: [&'a str; 1],
     },
+    #[cfg(feature = "__admin")]
+    ListSchedules,
     ReadRecord {
         name: &'a str,
         kind: &'a str,

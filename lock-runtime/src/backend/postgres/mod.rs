@@ -537,14 +537,16 @@ impl AllNamespaces for PostgresBackend {
             namespaces,
             names: Vec::new(),
         });
-        let locks = self.list("").map_ok(|held| SearchPage {
+        let locks = |held: Vec<HeldLock>| held.into_iter().map(|lock| lock.name).collect();
+        let names = match wanted {
+            Search::Namespaces => return Box::pin(namespaces),
+            Search::Everything => self.list("").map_ok(locks).boxed(),
+            Search::Schedules => stream::once(self.send_with_retries(Request::ListSchedules, LIST_TIMEOUT)).boxed(),
+        };
+        Box::pin(namespaces.chain(names.map_ok(|names| SearchPage {
             namespaces: Vec::new(),
-            names: held.into_iter().map(|lock| lock.name).collect(),
-        });
-        match wanted {
-            Search::Namespaces => Box::pin(namespaces),
-            Search::Everything => Box::pin(namespaces.chain(locks)),
-        }
+            names,
+        })))
     }
 
     fn read<'a>(&'a self, _namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {

@@ -1,4 +1,5 @@
-//! Discovers the namespaces on a server by their fencing token keys. Every acquire uses such a key.
+//! Discovers the namespaces on a server by their helper keys. Every acquire, schedule and job
+//! leaves such a key.
 
 use std::sync::Arc;
 
@@ -9,29 +10,42 @@ use super::admin::new_names;
 use crate::backend::{AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, Search, SearchPage};
 use crate::key::RESERVED_PREFIX;
 
+const SIGNS_OF_USE: [&str; 3] = ["fence", "schedule:", "{queue:"];
+
 pub(super) fn pattern(wanted: Search) -> String {
     match wanted {
-        Search::Namespaces => format!("*{RESERVED_PREFIX}fence*"),
+        // A pattern has no alternatives, so match the first three letters of `SIGNS_OF_USE`.
+        Search::Namespaces => format!("*{RESERVED_PREFIX}[fs{{][ecq][nhu]*"),
+        Search::Schedules => format!("*{RESERVED_PREFIX}schedule:*"),
         Search::Everything => "*".to_owned(),
     }
 }
 
 pub(super) fn pages(
+    wanted: Search,
     scan: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<SearchPage>> {
     let namespace = |name: &String| {
         let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
-        helper_key.starts_with("fence").then(|| namespace.to_owned())
+        let is_in_use = SIGNS_OF_USE.iter().any(|sign| helper_key.starts_with(sign));
+        is_in_use.then(|| namespace.to_owned())
+    };
+    let lock_of_record = |name: &String| {
+        let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
+        Some([namespace, helper_key.split_once("}:")?.1].concat())
     };
     Box::pin(scan.map_ok(move |names| SearchPage {
         namespaces: names.iter().filter_map(namespace).collect(),
-        names,
+        names: match wanted {
+            Search::Schedules => names.iter().filter_map(lock_of_record).collect(),
+            Search::Namespaces | Search::Everything => names,
+        },
     }))
 }
 
 impl AllNamespaces for RedisBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
-        pages(new_names(self.scan_keys(pattern(wanted))))
+        pages(wanted, new_names(self.scan_keys(pattern(wanted))))
     }
 
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {

@@ -178,7 +178,7 @@ impl Worker {
     ///
     /// # Errors
     ///
-    /// The worker returns an error only before it runs the first job:
+    /// The worker returns an error only before it runs the first job, and also logs it:
     ///
     /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included),
     ///   if a function has two `#[state]` parameters of the same type, or if an option of the
@@ -196,6 +196,12 @@ impl Worker {
     /// Dropping the future drops the running bodies and releases their locks. Other workers run
     /// their jobs again.
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
+        let ended = self.run(stop).await;
+        // The future is often spawned and never awaited. No error of a worker has a key to redact.
+        ended.inspect_err(|error| crate::telemetry::stopped("a job worker", error, false))
+    }
+
+    async fn run<F: Future>(self, stop: F) -> Result<(), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
         if self.concurrency == 0 {
             return invalid("`concurrency` is 0, so no job would ever run; set it to at least 1".to_owned());

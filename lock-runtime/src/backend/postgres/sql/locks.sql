@@ -691,7 +691,7 @@ DECLARE
   lock_name text := request->'names'->>0;
 BEGIN
   IF split_part(get_value(request->>'kind', lock_name), ' ', 1)::bigint
-    >= (request->'number')::bigint
+    > (request->'number')::bigint
   THEN
     RETURN 'false';
   END IF;

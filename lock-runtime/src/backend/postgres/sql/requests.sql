@@ -309,6 +309,8 @@ BEGIN
     WHEN 'read_record' THEN
       reply :=
         jsonb_build_array(epoch_us(clock) / 1000, get_value(request->>'kind', request->>'name'));
+    WHEN 'list_schedules' THEN
+      reply := to_jsonb(ARRAY(SELECT key FROM expiring_value WHERE kind = 'schedule'));
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE

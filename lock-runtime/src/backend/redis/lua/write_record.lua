@@ -1,9 +1,9 @@
--- Replaces a periodic job's record, unless the stored record has the same or a larger number.
+-- Replaces a periodic job's record, unless the stored record has a larger number.
 local record = KEYS[1]
 local number, text, retention_ms = ARGV[1], ARGV[2], ARGV[3]
 
 local last = string.match(redis.call('GET', record) or '', '^%d+')
-if last and tonumber(last) >= tonumber(number) then
+if last and tonumber(last) > tonumber(number) then
   return 0
 end
 local time = redis.call('TIME')

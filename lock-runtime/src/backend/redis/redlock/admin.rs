@@ -114,7 +114,7 @@ impl AllNamespaces for RedlockBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         let pattern = || namespaces::pattern(wanted);
         let scans = self.0.members.iter().map(|member| member.scan_keys(pattern()));
-        namespaces::pages(new_names(merged(&self.0, scans.collect())))
+        namespaces::pages(wanted, new_names(merged(&self.0, scans.collect())))
     }
 
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {

@@ -1,0 +1,184 @@
+//! The `schedules` command: periodic jobs, and whether they succeed.
+
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::try_join_all;
+use lock_runtime::LockError;
+use lock_runtime::admin::{self, LastSuccess, Schedule};
+use serde_json::{Value, json};
+
+use crate::output::{Table, age, date, duration, print_line, printable, report, timestamp};
+use crate::server::{Candidate, Server};
+use crate::{CliError, Exit};
+
+const SCHEDULES_PER_READ: usize = 100;
+
+pub(crate) struct Scheduled {
+    namespace: String,
+    key: String,
+    schedule: Schedule,
+}
+
+impl Scheduled {
+    pub(crate) async fn read(candidate: &Candidate) -> Result<Option<Self>, LockError> {
+        let schedule = admin::schedule(&candidate.locks, candidate.key.clone()).await?;
+        Ok(schedule.map(|schedule| Self {
+            namespace: candidate.namespace.clone(),
+            key: candidate.key.as_str().to_owned(),
+            schedule,
+        }))
+    }
+
+    fn period(&self) -> Option<Duration> {
+        self.schedule.definition.parse().ok().map(Duration::from_millis)
+    }
+
+    fn description(&self) -> String {
+        let every = |period| format!("every {}", humantime::format_duration(period));
+        self.period().map_or_else(|| self.schedule.definition.clone(), every)
+    }
+
+    /// Returns how many ticks have passed since the last success, by the local clock. The current
+    /// one does not count, because its run can still succeed. `None` for a cron job.
+    fn missed_ticks(&self) -> Option<u64> {
+        let since_tick = age(system_time(self.schedule.last_success.as_ref()?.tick_ms));
+        let periods = since_tick.as_millis().checked_div(self.period()?.as_millis())?;
+        u64::try_from(periods.saturating_sub(1)).ok()
+    }
+
+    /// Returns the rank of the status in a list, and its name.
+    fn status(&self) -> (u8, &'static str) {
+        match &self.schedule {
+            Schedule { error: Some(_), .. } => (0, "failing"),
+            Schedule { is_late: true, .. } => (1, "late"),
+            Schedule { is_running: true, .. } => (2, "running"),
+            Schedule { last_success: None, .. } => (3, "new"),
+            _ => (4, "ok"),
+        }
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let schedule = &self.schedule;
+        let last_success = schedule.last_success.as_ref().map(|success| {
+            json!({
+                "tick": timestamp(system_time(success.tick_ms)),
+                "finished_at": timestamp(system_time(success.finished_ms)),
+                "period_seconds": self.period().as_ref().map(Duration::as_secs_f64),
+                "owner": success.owner,
+                "missed_ticks": self.missed_ticks(),
+            })
+        });
+        json!({
+            "namespace": self.namespace,
+            "key": self.key,
+            "schedule": self.description(),
+            "status": self.status().1,
+            "last_success": last_success,
+            "tick": (schedule.tick_ms > 0).then(|| timestamp(system_time(schedule.tick_ms))),
+            "attempts": schedule.attempts,
+            "error": schedule.error,
+        })
+    }
+
+    pub(crate) fn print(&self) -> io::Result<()> {
+        let (schedule, description) = (&self.schedule, printable(&self.description()));
+        print_line(format!("\nThe periodic job runs {description}. Last success:"))?;
+        if let Some(success) = &schedule.last_success {
+            print_line(format!("  for the tick {}", date(system_time(success.tick_ms))))?;
+            print_line(format!("  finished at {}", printable(&finished(success))))?;
+        } else {
+            print_line("  none")?;
+        }
+        match self.missed_ticks().unwrap_or_default() {
+            0 => {}
+            1 => print_line("  1 tick has passed without a success since then")?,
+            ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
+        }
+        if let Some(error) = &schedule.error {
+            let (tick, attempts) = (date(system_time(schedule.tick_ms)), schedule.attempts);
+            print_line(format!(
+                "Last error: {}\n  attempts for the tick {tick}: {attempts}",
+                printable(error)
+            ))?;
+        }
+        Ok(())
+    }
+
+    fn row(&self) -> [String; 7] {
+        let last_success = self.schedule.last_success.as_ref().map(finished);
+        let cells = [
+            &self.namespace,
+            &self.key,
+            &self.description(),
+            self.status().1,
+            last_success.as_deref().unwrap_or("never"),
+            &self.schedule.attempts.to_string(),
+            self.schedule.error.as_deref().unwrap_or("-"),
+        ];
+        cells.map(printable)
+    }
+}
+
+/// Returns all periodic jobs, those with a problem first.
+pub(crate) async fn all(server: &Server) -> Result<Vec<Scheduled>, CliError> {
+    let mut all = Vec::new();
+    for candidates in server.scheduled_keys().await?.chunks(SCHEDULES_PER_READ) {
+        all.extend(
+            try_join_all(candidates.iter().map(Scheduled::read))
+                .await?
+                .into_iter()
+                .flatten(),
+        );
+    }
+    all.sort_by_key(Scheduled::status);
+    Ok(all)
+}
+
+pub(crate) async fn list(server: &Server, as_json: bool) -> Result<Exit, CliError> {
+    let all = all(server).await?;
+    if as_json {
+        all.iter().try_for_each(|scheduled| print_line(scheduled.json()))?;
+    } else if all.is_empty() {
+        eprintln!("there are no schedules {server}");
+    } else {
+        let titles = [
+            "NAMESPACE",
+            "KEY",
+            "SCHEDULE",
+            "STATUS",
+            "LAST SUCCESS",
+            "ATTEMPTS",
+            "LAST ERROR",
+        ];
+        Table::new(titles).print(all.iter().map(Scheduled::row))?;
+    }
+    Ok(Exit::Success)
+}
+
+pub(crate) async fn retry(server: &Server, key: &str, as_json: bool) -> Result<Exit, CliError> {
+    let mut outcome = Exit::NothingDone;
+    for candidate in server.candidates(key).await? {
+        if candidate.is_used && admin::retry_schedule(&candidate.locks, candidate.key.clone()).await? {
+            outcome = Exit::Success;
+            let (namespace, key) = (candidate.namespace, candidate.key.as_str());
+            let line = format!("a running replica will retry {key:?} in the namespace {namespace:?} within a minute");
+            report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
+        }
+    }
+    if outcome == Exit::NothingDone {
+        eprintln!("{key:?} has no failed tick {server}; run `distributed-lock schedules` to see the schedules");
+    }
+    Ok(outcome)
+}
+
+fn finished(success: &LastSuccess) -> String {
+    let time = system_time(success.finished_ms);
+    format!("{} ({} ago) on {}", date(time), duration(age(time)), success.owner)
+}
+
+fn system_time(unix_ms: u64) -> SystemTime {
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(unix_ms))
+        .unwrap_or(UNIX_EPOCH)
+}
