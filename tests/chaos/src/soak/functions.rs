@@ -73,3 +73,18 @@ pub(crate) async fn crash(#[state] log: &Log, key: u32, number: u32) -> Result<O
     log.started(key, number).await?;
     std::process::abort()
 }
+
+/// Reads the version of an index's data, and a little later records that the index has it.
+#[distributed_lock(
+    key = "index:<index>",
+    ttl = "2s",
+    on_conflict = "queue",
+    coalesce,
+    delay = "200ms",
+    attempts = 1000
+)]
+pub(crate) async fn rebuild(#[state] log: &Log, index: u32) -> Result<(), SoakError> {
+    let version = log.version(index).await?;
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    Ok(log.rebuilt(index, version).await?)
+}

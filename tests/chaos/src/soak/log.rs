@@ -66,6 +66,39 @@ impl Log {
         self.connection.clone().lpop(VICTIMS, None).await
     }
 
+    /// Changes the data of an index.
+    pub(crate) async fn change(&self, index: u32) -> Result<(), redis::RedisError> {
+        self.connection
+            .clone()
+            .incr(format!("version {index}"), 1)
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn version(&self, index: u32) -> Result<Option<isize>, redis::RedisError> {
+        self.connection.clone().get_int(format!("version {index}")).await
+    }
+
+    pub(crate) async fn rebuilt(&self, index: u32, version: Option<isize>) -> Result<(), redis::RedisError> {
+        let list = format!("rebuilds {index}");
+        self.connection
+            .clone()
+            .rpush(list, version.unwrap_or(0))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the number of completed rebuilds, and whether one of them saw the last change.
+    pub(crate) async fn rebuilds(&self, index: u32) -> Result<(usize, bool), redis::RedisError> {
+        let seen = self
+            .connection
+            .clone()
+            .lrange(format!("rebuilds {index}"), 0, -1)
+            .await?;
+        let last = self.version(index).await?.unwrap_or(0);
+        Ok((seen.len(), seen.contains(&last.to_string())))
+    }
+
     async fn push(&self, line: String) -> Result<(), redis::RedisError> {
         self.connection.clone().rpush(LIST, line).await.map(drop)
     }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::{LockGuard, LockManager};
@@ -12,7 +12,7 @@ use lock_tests::{Proxy, RedisServer};
 
 use super::check::{JobId, check};
 use super::flags::Plan;
-use super::functions::{crash, fail, step};
+use super::functions::{SoakError, crash, fail, rebuild, step};
 use super::log::Log;
 
 use super::workers::Workers;
@@ -25,6 +25,9 @@ const POISON: u32 = 500;
 const KILLED: u32 = 1_000;
 /// The number of jobs that crash their workers.
 const CRASHES: u32 = 2;
+/// There is one index for this many jobs. Its data changes `CHANGES` times while the jobs run.
+const JOBS_PER_INDEX: u32 = 100;
+const CHANGES: u32 = 6;
 /// A run that takes longer counts as hung.
 const LONGEST: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,7 +63,10 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     }
     let mut workers = Workers::start(plan.workers, url, log_server.url(), log.clone())?;
     let started = Instant::now();
-    drain(plan, &locks, &mut workers, started).await?;
+    let indexes = plan.calls.div_ceil(JOBS_PER_INDEX);
+    let changes = tokio::spawn(change_indexes(locks.clone(), log.clone(), indexes));
+    drain(plan, &locks, &mut workers, started, || changes.is_finished()).await?;
+    changes.await??;
     let running = started.elapsed();
     let (kills, crashes) = (workers.kills, workers.crashes);
     workers.stop().await?;
@@ -68,6 +74,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let events = log.read().await?;
     let found = check(&events, &stored_by_key(plan), &poison.values().copied().collect());
     let (dead, poison): (_, HashSet<_>) = (dead(&locks).await?, poison.into_keys().collect());
+    let rebuilds = try_join_all((0..indexes).map(|index| log.rebuilds(index))).await?;
     let rate = |time: Duration| format!("{:.0}", f64::from(plan.calls) / time.as_secs_f64());
     let row = |name: &str, value: &dyn Display| println!("{name:<52}{value}");
     println!();
@@ -83,7 +90,16 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     row("runs that a kill cut off", &found.interrupted);
     row("duplicates after a kill", &found.duplicates);
     row("dead letters", &dead.len());
+    let runs: usize = rebuilds.iter().map(|(runs, _)| runs).sum();
+    row(
+        "calls with `coalesce`, their runs",
+        &format!("{}, {runs}", indexes * CHANGES),
+    );
     let must_be_zero = [
+        (
+            "calls without a run after them",
+            rebuilds.iter().filter(|(_, is_current)| !is_current).count() as u64,
+        ),
         ("duplicates without a kill", found.duplicates_without_a_kill),
         ("order violations", found.order_violations),
         ("overlaps", found.overlaps),
@@ -102,9 +118,31 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     Ok(is_conclusive && must_be_zero.iter().all(|(_, count)| *count == 0))
 }
 
-/// Acquires all locks, so that the calls are enqueued.
+/// Changes each index several times, and asks for a rebuild after each change.
+async fn change_indexes(locks: LockManager, log: Log, indexes: u32) -> Result<()> {
+    const AT_ONCE: u32 = 8;
+    let change_some = async |first: u32| {
+        for index in (first..indexes).step_by(AT_ONCE as usize) {
+            for _ in 0..CHANGES {
+                tokio::time::sleep(Duration::from_millis(fastrand::u64(0..60))).await;
+                log.change(index).await?;
+                if fastrand::bool() {
+                    locks.queue().enqueue(rebuild(&log, index)).await?;
+                } else if let Err(error) = rebuild(&log, index).await {
+                    anyhow::bail!("the rebuild of {index} failed: {error:?}");
+                }
+            }
+        }
+        Ok(())
+    };
+    try_join_all((0..AT_ONCE).map(change_some)).await.map(drop)
+}
+
+/// Acquires the locks of the even keys, so that their calls are enqueued. The others use `enqueue`.
 async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
-    let held = (0..keys).map(|key| locks.lock(format!("soak:{key}")).acquire());
+    let held = (0..keys)
+        .step_by(2)
+        .map(|key| locks.lock(format!("soak:{key}")).acquire());
     Ok(try_join_all(held).await?)
 }
 
@@ -134,20 +172,30 @@ async fn store_one(plan: &Plan, log: &Log, call: JobId, poison: &mut HashMap<Tic
     // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
     let crashes = (1..=CRASHES).any(|nth| index == plan.calls / (CRASHES + 1) * nth);
-    let (outcome, is_poison) = match index % POISON {
-        _ if crashes => (crash(log, key, number).await, true),
-        101 => (fail(log, key, number, false).await, true),
-        351 => (fail(log, key, number, true).await, true),
-        _ => (step(log, key, number, index % KILLED == KILLED / 2).await, false),
-    };
-    let ticket = match outcome {
-        Ok(Outcome::Queued(ticket)) => ticket,
-        other => anyhow::bail!("the job {number} for {key} was not stored: {other:?}"),
+    let (ticket, is_poison) = match index % POISON {
+        _ if crashes => (submit(key, crash(log, key, number)).await?, true),
+        101 => (submit(key, fail(log, key, number, false)).await?, true),
+        350 => (submit(key, fail(log, key, number, true)).await?, true),
+        _ => (
+            submit(key, step(log, key, number, index % KILLED == KILLED / 2)).await?,
+            false,
+        ),
     };
     if is_poison {
         poison.insert(ticket, call);
     }
     Ok(())
+}
+
+async fn submit(key: u32, call: impl Future<Output = Result<Outcome<()>, SoakError>>) -> Result<Ticket> {
+    if key % 2 == 1 {
+        let locks = LockManager::current().context("no manager is installed")?;
+        return Ok(locks.queue().enqueue(call).await?);
+    }
+    match call.await {
+        Ok(Outcome::Queued(ticket)) => Ok(ticket),
+        other => anyhow::bail!("a job for {key} was not stored: {other:?}"),
+    }
 }
 
 /// The jobs are spread evenly, and the first keys get the remainder.
@@ -159,8 +207,14 @@ fn stored_by_key(plan: &Plan) -> HashMap<u32, u32> {
     (0..plan.keys).map(|key| (key, calls_for(plan, key))).collect()
 }
 
-/// Kills workers at random until only dead letters are left.
-async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started: Instant) -> Result<()> {
+/// Kills workers at random until the calls have ended and only dead letters are left.
+async fn drain(
+    plan: &Plan,
+    locks: &LockManager,
+    workers: &mut Workers,
+    started: Instant,
+    calls_have_ended: impl Fn() -> bool,
+) -> Result<()> {
     let queue = locks.queue();
     let mut next_kill = plan.kill_every;
     let mut next_line = Duration::from_secs(2);
@@ -168,9 +222,9 @@ async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started:
         tokio::time::sleep(POLL_INTERVAL).await;
         workers.replace_crashed().await?;
         workers.kill_victims().await?;
-        let counts = queue.counts().await?;
+        let (is_last, counts) = (calls_have_ended(), queue.counts().await?);
         let left = counts.due + counts.delayed + counts.running;
-        if left == 0 {
+        if left == 0 && is_last {
             return Ok(());
         }
         let now = started.elapsed();
