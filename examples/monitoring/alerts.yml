@@ -58,3 +58,13 @@ groups:
         annotations:
           summary: "nobody has acquired {{ $labels.lock }} for an hour"
           action: "Is the job scheduled? `distributed-lock show stock-taking` shows a holder that hangs."
+
+      # `for` must be longer than your longest run. To tell schedules apart, give each a `name`.
+      - alert: DistributedLockScheduleOverdue
+        expr: max by (lock) (distributed_lock_schedule_overdue) > 0
+        for: 1h
+        labels:
+          severity: page
+        annotations:
+          summary: "a schedule of {{ $labels.lock }} has been due for an hour, and has not succeeded"
+          action: "`distributed-lock schedules` shows its error, and `distributed-lock schedules retry KEY` runs it again."

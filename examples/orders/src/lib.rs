@@ -5,6 +5,7 @@ mod error_response;
 mod metrics;
 mod routes;
 
+use std::convert::Infallible;
 use std::env;
 use std::error::Error;
 use std::future::IntoFuture;
@@ -27,8 +28,9 @@ pub const DRAIN: Duration = Duration::from_secs(2);
 /// How long running work gets to finish at each shutdown step. All steps must finish before the
 /// process is killed, which Kubernetes does after 30 s.
 const GRACE: Duration = Duration::from_secs(7);
+const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// Serves requests and runs jobs until the process is told to stop.
+/// Serves requests, and runs jobs and a schedule, until the process is told to stop.
 ///
 /// # Errors
 /// Returns an error if the lock server is unreachable at startup, or if the address is in use.
@@ -55,6 +57,16 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let worker = locks.worker().state(shop.clone()).grace(GRACE);
     let mut worker = tokio::spawn(worker.run_until(worker_stops));
 
+    // One replica runs each tick. The schedule ends when the manager shuts down.
+    let heartbeat = locks
+        .lock("heartbeat")
+        .name("heartbeat")
+        .every(HEARTBEAT, async |tick| {
+            println!("a replica is up at {tick:?}");
+            Ok::<_, Infallible>(())
+        });
+    let heartbeat = tokio::spawn(heartbeat);
+
     let counting = tokio::spawn(keep_counting(shop));
 
     tokio::select! {
@@ -80,6 +92,7 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     // Shut down the lock manager last. Any work that still holds a lock has exceeded its grace
     // period, and now loses its lease.
     locks.shutdown(Duration::ZERO).await;
+    heartbeat.await??;
     println!("every lock is released");
     Ok(())
 }

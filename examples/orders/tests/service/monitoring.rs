@@ -98,9 +98,12 @@ async fn each_alert_fires_and_dashboard_shows_every_series() {
     eventually_blocking("a scrape", DEADLINE, || {
         prometheus.count("distributed_lock_hold_active") > 0
     });
-    for alert in ["Lost", "RenewedLate", "WaitsGrow", "DeadLetters"] {
+    for alert in ["Lost", "RenewedLate", "WaitsGrow", "DeadLetters", "ScheduleOverdue"] {
         assert!(!prometheus.fires(alert), "{alert} fires without trouble");
     }
+
+    // The schedule cannot run from now on.
+    let _heartbeat = locks.lock("heartbeat").acquire().await.unwrap();
 
     // An operator force-releases the lock of the counting replica.
     assert!(locks.force_release("counting").await.unwrap());
@@ -131,6 +134,7 @@ async fn each_alert_fires_and_dashboard_shows_every_series() {
 
     // `/stock` is not requested again, so its lock is no longer acquired.
     prometheus.until_fires("NotAcquired");
+    prometheus.until_fires("ScheduleOverdue");
 
     shows_every_series(&prometheus);
 
