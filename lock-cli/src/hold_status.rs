@@ -28,21 +28,13 @@ impl Status {
             return Self::OpenTie;
         }
         let held_for = holder.since().map(age).unwrap_or_default();
-        Self::new(
-            admin::long_hold(holder),
-            held_for,
-            holder.remaining(),
-            holder.shared_by(),
-        )
+        let long_hold = admin::long_hold(holder);
+        Self::new(long_hold, held_for, holder.remaining(), holder.shared_by())
     }
 
     fn new(long_hold: LongHold, held_for: Duration, remaining: Duration, holders: u64) -> Self {
-        let LongHold {
-            is_leader,
-            hold_at_least,
-            ttl,
-        } = long_hold;
-        if let Some(hold_at_least) = hold_at_least {
+        let LongHold { is_leader, ttl, .. } = long_hold;
+        if let Some(hold_at_least) = long_hold.hold_at_least {
             let left = hold_at_least.saturating_sub(held_for);
             let is_kept = if holders > 1 {
                 // With several holders, `remaining` may belong to another holder, so ignore it.

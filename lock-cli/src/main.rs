@@ -168,11 +168,8 @@ enum CliError {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return failed(&error.into()),
-    };
-    match runtime.block_on(run(args)) {
+    let runtime = tokio::runtime::Runtime::new().map_err(CliError::from);
+    match runtime.and_then(|runtime| runtime.block_on(run(args))) {
         Ok(Exit::Success) => ExitCode::SUCCESS,
         Ok(Exit::NothingDone) => ExitCode::from(1),
         Err(error) => failed(&error),

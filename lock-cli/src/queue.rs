@@ -6,6 +6,7 @@ use std::io;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
+use lock_runtime::jobs::JobState::{Dead, Delayed, Due, Running, Unsupported};
 use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts};
 use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
@@ -51,12 +52,7 @@ impl Overview {
             if counts.dead == 0 && count_unfinished(&counts) == 0 {
                 continue;
             }
-            for state in [
-                JobState::Running,
-                JobState::Unsupported,
-                JobState::Delayed,
-                JobState::Due,
-            ] {
+            for state in [Running, Unsupported, Delayed, Due] {
                 let searched = search(&queue, state, |job| {
                     // A job that has changed its state meanwhile is found twice.
                     jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
@@ -73,7 +69,7 @@ impl Overview {
             let jobs = jobs.into_values().zip(holders);
             all.unfinished
                 .extend(jobs.map(|(job, holder)| Unfinished::new(&name, job, holder.as_ref())));
-            let letters = queue.list(JobState::Dead, 0, MAX_LISTED).await?;
+            let letters = queue.list(Dead, 0, MAX_LISTED).await?;
             all.dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
             all.counts.push((name, counts));
         }
@@ -97,16 +93,13 @@ pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut
 }
 
 pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
-    let Overview {
-        counts,
-        unfinished,
-        dead,
-    } = Overview::read(server).await?;
+    let jobs = Overview::read(server).await?;
+    let (counts, dead) = (&jobs.counts, &jobs.dead);
     if as_json {
         let counts = counts.iter().map(counts_json);
         let dead = dead.iter().map(|(namespace, job)| dead_letter_json(namespace, job));
         counts
-            .chain(unfinished.iter().map(Unfinished::json))
+            .chain(jobs.unfinished.iter().map(Unfinished::json))
             .chain(dead)
             .try_for_each(print_line)?;
     } else if counts.is_empty() {
@@ -114,11 +107,8 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
     } else {
         Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
-        print_jobs(
-            "Unfinished jobs, failing ones first, then the oldest",
-            &unfinished,
-            total(count_unfinished),
-        )?;
+        let heading = "Unfinished jobs, failing ones first, then the oldest";
+        print_jobs(heading, &jobs.unfinished, total(count_unfinished))?;
         print_dead_letters(dead.iter().map(|(_, job)| job), total(|counts| counts.dead))?;
     }
     Ok(Exit::Success)
@@ -261,17 +251,6 @@ fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 7] {
     ]
 }
 
-fn state_name(state: JobState) -> &'static str {
-    match state {
-        JobState::Due => "due",
-        JobState::Delayed => "delayed",
-        JobState::Running => "running",
-        JobState::Unsupported => "unsupported",
-        JobState::Dead => "dead",
-        _ => "unknown",
-    }
-}
-
 pub(crate) struct Unfinished {
     namespace: String,
     job: Job,
@@ -294,7 +273,7 @@ impl Unfinished {
         json!({
             "namespace": self.namespace,
             "ticket": job.ticket().to_string(),
-            "state": state_name(job.state()),
+            "state": job.state().name(),
             "function": job.function(),
             "key": job.key().as_str(),
             "enqueued_at": timestamp(job.stored_at()),
@@ -308,10 +287,10 @@ impl Unfinished {
     }
 
     fn row(&self) -> [String; 7] {
-        let (job, name) = (&self.job, state_name(self.job.state()));
+        let (job, name) = (&self.job, self.job.state().name());
         let state = match (&self.waits_for, job.next_attempt_at(), job.worker()) {
             (Some(holder), ..) => format!("{name}, waits for {holder}"),
-            (_, Some(next), _) if job.state() == JobState::Delayed => {
+            (_, Some(next), _) if job.state() == Delayed => {
                 let delay = next.duration_since(SystemTime::now()).unwrap_or_default();
                 format!("{name} for {}", duration(delay))
             }
@@ -334,7 +313,7 @@ pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {
     json!({
         "namespace": namespace,
         "ticket": job.ticket().to_string(),
-        "state": state_name(job.state()),
+        "state": job.state().name(),
         "dead_seconds": dead_for(job).as_secs(),
         "function": job.function(),
         "key": job.key().as_str(),

@@ -1,7 +1,7 @@
 //! The `schedules` command: periodic jobs, and whether they succeed.
 
 use std::io;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use lock_runtime::LockError;
@@ -42,7 +42,7 @@ impl Scheduled {
     /// Returns how many ticks have passed since the last success, by the local clock. The current
     /// one does not count, because its run can still succeed. `None` for a cron job.
     fn missed_ticks(&self) -> Option<u64> {
-        let since_tick = age(system_time(self.schedule.last_success.as_ref()?.tick_ms));
+        let since_tick = age(self.schedule.last_success.as_ref()?.tick);
         let periods = since_tick.as_millis().checked_div(self.period()?.as_millis())?;
         u64::try_from(periods.saturating_sub(1)).ok()
     }
@@ -62,8 +62,8 @@ impl Scheduled {
         let schedule = &self.schedule;
         let last_success = schedule.last_success.as_ref().map(|success| {
             json!({
-                "tick": timestamp(system_time(success.tick_ms)),
-                "finished_at": timestamp(system_time(success.finished_ms)),
+                "tick": timestamp(success.tick),
+                "finished_at": timestamp(success.finished),
                 "period_seconds": self.period().as_ref().map(Duration::as_secs_f64),
                 "owner": success.owner,
                 "missed_ticks": self.missed_ticks(),
@@ -75,7 +75,7 @@ impl Scheduled {
             "schedule": self.description(),
             "status": self.status().1,
             "last_success": last_success,
-            "tick": (schedule.tick_ms > 0).then(|| timestamp(system_time(schedule.tick_ms))),
+            "tick": schedule.tick.map(timestamp),
             "attempts": schedule.attempts,
             "error": schedule.error,
         })
@@ -85,7 +85,7 @@ impl Scheduled {
         let (schedule, description) = (&self.schedule, printable(&self.description()));
         print_line(format!("\nThe periodic job runs {description}. Last success:"))?;
         if let Some(success) = &schedule.last_success {
-            print_line(format!("  for the tick {}", date(system_time(success.tick_ms))))?;
+            print_line(format!("  for the tick {}", date(success.tick)))?;
             print_line(format!("  finished at {}", printable(&finished(success))))?;
         } else {
             print_line("  none")?;
@@ -95,12 +95,9 @@ impl Scheduled {
             1 => print_line("  1 tick has passed without a success since then")?,
             ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
         }
-        if let Some(error) = &schedule.error {
-            let (tick, attempts) = (date(system_time(schedule.tick_ms)), schedule.attempts);
-            print_line(format!(
-                "Last error: {}\n  attempts for the tick {tick}: {attempts}",
-                printable(error)
-            ))?;
+        if let (Some(error), Some(tick)) = (&schedule.error, schedule.tick) {
+            print_line(format!("Last error: {}", printable(error)))?;
+            print_line(format!("  attempts for the tick {}: {}", date(tick), schedule.attempts))?;
         }
         Ok(())
     }
@@ -124,12 +121,8 @@ impl Scheduled {
 pub(crate) async fn all(server: &Server) -> Result<Vec<Scheduled>, CliError> {
     let mut all = Vec::new();
     for candidates in server.scheduled_keys().await?.chunks(SCHEDULES_PER_READ) {
-        all.extend(
-            try_join_all(candidates.iter().map(Scheduled::read))
-                .await?
-                .into_iter()
-                .flatten(),
-        );
+        let read = try_join_all(candidates.iter().map(Scheduled::read)).await?;
+        all.extend(read.into_iter().flatten());
     }
     all.sort_by_key(Scheduled::status);
     Ok(all)
@@ -173,12 +166,6 @@ pub(crate) async fn retry(server: &Server, key: &str, as_json: bool) -> Result<E
 }
 
 fn finished(success: &LastSuccess) -> String {
-    let time = system_time(success.finished_ms);
+    let time = success.finished;
     format!("{} ({} ago) on {}", date(time), duration(age(time)), success.owner)
-}
-
-fn system_time(unix_ms: u64) -> SystemTime {
-    UNIX_EPOCH
-        .checked_add(Duration::from_millis(unix_ms))
-        .unwrap_or(UNIX_EPOCH)
 }

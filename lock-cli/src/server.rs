@@ -198,11 +198,8 @@ impl Server {
         let pages: Vec<_> = self.all()?.search(Search::Schedules).try_collect().await?;
         let found = pages.iter().flat_map(|page| page.namespaces.clone());
         let namespaces = found.chain(self.named.clone()).collect();
-        let mut keys = self.resolve(
-            pages.into_iter().flat_map(|page| page.names).collect(),
-            &namespaces,
-            &namespaces,
-        )?;
+        let names = pages.into_iter().flat_map(|page| page.names).collect();
+        let mut keys = self.resolve(names, &namespaces, &namespaces)?;
         keys.retain(|key| self.named.as_ref().is_none_or(|named| *named == key.namespace));
         Ok(keys)
     }

@@ -211,7 +211,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "shared" => args.shared = given(name, value, option_value::flag, errors),
         "permits" => args.permits = given(name, value, option_value::permits, errors),
         "once" => args.once = given(name, value, option_value::once, errors),
-        "fingerprint" => args.fingerprint = given(name, value, option_value::bytes, errors),
+        "fingerprint" => args.fingerprint = given(name, value, option_value::fingerprint, errors),
         "delay" => args.delay = given(name, value, option_value::duration, errors),
         "attempts" => args.attempts = given(name, value, option_value::attempts, errors),
         "coalesce" => args.coalesce = given(name, value, option_value::flag, errors),

@@ -186,12 +186,20 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream 
 }
 
 /// Generates the statement that hashes the value of the `fingerprint` option, such as
-/// `let __fingerprint = fingerprint(&(request.body));`.
+/// `let __fingerprint = Fingerprinted::fingerprint(&(request.body));`.
 fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
     let expr = plan.once.as_ref()?.fingerprint.as_ref()?;
     let span = located(expr);
     let private = private.at(span);
-    let hash = quote_spanned!(span=> #private::fingerprint(&(#expr)));
+    let value = match expr {
+        // Borrow each element, so that the body can still use it.
+        syn::Expr::Tuple(tuple) => {
+            let elements = tuple.elems.iter();
+            quote_spanned!(span=> (#(&(#elements),)*))
+        }
+        _ => quote_spanned!(span=> (#expr)),
+    };
+    let hash = quote_spanned!(span=> #private::Fingerprinted::fingerprint(&#value));
     Some(quote_spanned!(mixed_site()=> let __fingerprint = #hash;))
 }
 

@@ -96,8 +96,9 @@ fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: 
         errors.at(
             sig.fn_token.span,
             format!(
-                "`{}` is not async: write `async fn`. If you already did, move `#[distributed_lock]` above any \
-                 attribute that rewrites the function, such as `#[async_recursion]` or an async test attribute",
+                "`{}` is not async: write `async fn`, and run blocking code with `lock_runtime::spawn_blocking` (see \
+                 `guide::blocking`). If it is already async, move `#[distributed_lock]` above any attribute that \
+                 rewrites the function, such as `#[async_recursion]` or an async test attribute",
                 sig.ident,
             ),
         );

@@ -303,13 +303,13 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
     }
 }
 
-pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
+pub(crate) fn fingerprint(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
         // Reject a literal, because all calls would get the same fingerprint: placeholders such as
         // `<id>` are expanded only in `key`.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
-            "`{name}` needs bytes (`AsRef<[u8]>`) computed from the function's parameters, as in `{name} = \
-             amount.to_be_bytes()`"
+            "`{name}` needs a value that depends on the function's parameters, as in `{name} = request` or \
+             `{name} = (cents, note)`"
         )),
         Value::Expr(expr) => Ok(expr.clone()),
     }

@@ -17,7 +17,7 @@ use quote::{format_ident, quote_spanned};
 ///     Function::new(concat!(module_path!(), "::", "ship"), delay, attempts, &[&__DISTRIBUTED_LOCK_PARAMETER_1], distributed_lock_run)
 ///         .formerly(&["shop::send"]);
 /// fn distributed_lock_run(__job_run: JobRun) -> Running { .. }
-/// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
+/// submit! { &__DISTRIBUTED_LOCK_FUNCTION }
 /// ```
 ///
 /// The items go inside the annotated function, to avoid name conflicts. Only a parameter's `const`
@@ -56,7 +56,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
             distributed_lock_run,
         )#coalesce #formerly;
         #run_function
-        #private::queue::submit! { #private::queue::Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
+        #private::queue::submit! { &__DISTRIBUTED_LOCK_FUNCTION }
     }
 }
 

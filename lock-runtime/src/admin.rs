@@ -1,16 +1,16 @@
 //! What `lock-cli` needs beyond the public API. It may change in any version.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 
-use crate::backend::job_store::{DeadJobAction, JobCounts, QueueCounts};
+use crate::backend::jobs::{DeadJobAction, JobCounts, QueueCounts};
 use crate::backend::{AllNamespaces, BackendError, retry_transient};
 pub use crate::backend::{Search, SearchPage};
 use crate::background::runtime::Deadline;
 use crate::builder::LockManagerBuilder;
 use crate::context::host;
-use crate::duration::millis;
+use crate::duration::{millis, system_time};
 use crate::election::periodic::{RETENTION, Ticks};
 use crate::election::records::{AttemptState, Records};
 use crate::error::LockError;
@@ -102,13 +102,13 @@ pub async fn cached_result(locks: &LockManager, key: Key) -> Result<Option<Cache
     locks.request(key, read).await
 }
 
-/// What the server knows about a periodic job. Times are Unix milliseconds.
+/// What the server knows about a periodic job.
 pub struct Schedule {
     /// The cron expression, or the period as a number of milliseconds.
     pub definition: String,
     pub last_success: Option<LastSuccess>,
-    /// The tick of the last attempt.
-    pub tick_ms: u64,
+    /// The tick of the last attempt, if there was one.
+    pub tick: Option<SystemTime>,
     /// How many attempts that tick has used.
     pub attempts: u32,
     pub is_running: bool,
@@ -120,10 +120,9 @@ pub struct Schedule {
 
 /// The last successful run of a periodic job.
 pub struct LastSuccess {
-    /// The tick at which the run was due, in Unix milliseconds.
-    pub tick_ms: u64,
-    /// When it finished, in Unix milliseconds.
-    pub finished_ms: u64,
+    /// The tick at which the run was due.
+    pub tick: SystemTime,
+    pub finished: SystemTime,
     /// The owner label of the process that ran it.
     pub owner: String,
 }
@@ -148,11 +147,11 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
     Ok(Some(Schedule {
         definition: definition.text,
         last_success: success.map(|success| LastSuccess {
-            tick_ms: success.number,
-            finished_ms: success.written_ms,
+            tick: system_time(success.number).unwrap_or(UNIX_EPOCH),
+            finished: system_time(success.written_ms).unwrap_or(UNIX_EPOCH),
             owner: success.text,
         }),
-        tick_ms: attempt.tick_ms,
+        tick: system_time(attempt.tick_ms).filter(|_| attempt.tick_ms > 0),
         attempts: attempt.count,
         is_running,
         is_late,

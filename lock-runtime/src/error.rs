@@ -55,6 +55,8 @@ pub enum LockError {
         /// Who held the lock at the call's last attempt to acquire it, if the backend reported
         /// that.
         holder: Option<Box<Holder>>,
+        /// True if the call asked for one of several `permits`.
+        wanted_permit: bool,
     },
     /// The backend did not reply, or it refused the request. It may be out of memory, read-only or
     /// still loading its data, or the database user may lack a permission. The body did not run.
@@ -484,7 +486,13 @@ impl LockError {
         let key = keys.all().get(index).unwrap_or(keys.first()).clone();
         let holder = holder.filter(StoredLock::is_known);
         let holder = holder.map(|stored| Box::new(Holder::of_conflict(key.clone(), stored)));
-        Self::Conflict { key, waited, holder }
+        let wanted_permit = false;
+        Self::Conflict {
+            key,
+            waited,
+            holder,
+            wanted_permit,
+        }
     }
 
     /// Why the lease was lost; `None` for all other errors.
@@ -579,6 +587,11 @@ impl fmt::Display for LostReason {
             Self::Shutdown => "the manager was shut down",
         })
     }
+}
+
+pub(crate) fn panic_message(payload: &(dyn std::any::Any + Send)) -> Option<&str> {
+    let literal = payload.downcast_ref::<&str>().copied();
+    literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str))
 }
 
 /// Shortens the error of a job to what the server should keep.

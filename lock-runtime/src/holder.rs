@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use uuid::Uuid;
 
@@ -36,14 +36,18 @@ impl StoredLock {
     /// The placeholder for `value` when the backend does not report the holder.
     const UNKNOWN: &str = "\0unknown";
 
-    /// A held lock whose holder is unknown.
-    pub(crate) fn unknown(remaining: Option<Duration>) -> Self {
+    pub(crate) fn new(value: impl Into<String>, remaining: Option<Duration>) -> Self {
         Self {
-            value: Self::UNKNOWN.to_owned(),
+            value: value.into(),
             remaining,
             key_index: 0,
             tie: None,
         }
+    }
+
+    /// A held lock whose holder is unknown.
+    pub(crate) fn unknown(remaining: Option<Duration>) -> Self {
+        Self::new(Self::UNKNOWN, remaining)
     }
 
     pub(crate) fn is_known(&self) -> bool {
@@ -232,7 +236,7 @@ impl<'a> ValueParts<'a> {
             owner,
             function,
             long_hold,
-            since: millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis))),
+            since: millis.and_then(crate::duration::system_time),
         }
     }
 }
@@ -471,7 +475,7 @@ mod tests {
         assert_eq!((holder.owner(), holder.function()), ("web 1", "shop::ship"));
         assert_eq!(
             holder.since(),
-            Some(UNIX_EPOCH + Duration::from_millis(1_797_621_638_209))
+            Some(SystemTime::UNIX_EPOCH + Duration::from_millis(1_797_621_638_209))
         );
     }
 

@@ -8,6 +8,7 @@
 //!
 //! - [`guide::web_services`]: a locked axum handler
 //! - [`guide::protecting_data`]: a safe payment with sqlx
+//! - [`guide::jobs`]: webhooks in order
 //! - [`guide::leaders`]: a nightly job
 //!
 //! [`guide`] lists all pages, and [`distributed_lock`] the attribute's options.
@@ -23,14 +24,17 @@
 //! | `queue` | yes | `on_conflict = "queue"` and the module [`jobs`]; includes `once` |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `postgres` | no | PostgreSQL: [`guide::postgres`]; includes `once` and `tls` |
-//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.8 and 0.9; includes `postgres` |
-//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response |
+//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.9; includes `postgres` |
+//! | `sqlx-0_8` | no | the same for sqlx 0.8, in `postgres::sqlx_0_8` |
+//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response of axum 0.8, actix-web 4 or tonic 0.14 |
 //! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it |
 //! | `cron` | no | `LockRequest::cron` |
-//! | `metrics` | no | metrics: [`guide::production`] |
+//! | `metrics` | no | metrics, through version 0.24 of that crate: [`guide::production`] |
 //! | `tls-ring`, `tls-aws-lc-rs` | no | TLS, with that crypto provider |
 //! | `tls` | no | TLS, with your application's crypto provider |
 //! | `conformance` | no | a test suite for your own store: [`guide::stores`] |
+//!
+//! The feature `sqlx` needs Rust 1.94, and all others Rust 1.88.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,
@@ -82,13 +86,13 @@ mod lease;
 #[cfg(feature = "once")]
 mod once;
 mod options;
-#[cfg(feature = "postgres")]
-pub mod postgres;
 mod response;
 mod shield;
 pub mod store;
 mod sync;
 mod telemetry;
+#[cfg(feature = "postgres")]
+mod transaction;
 
 pub use backend::net::tls::Tls;
 pub use builder::LockManagerBuilder;
@@ -100,7 +104,10 @@ pub use guard::LockGuard;
 pub use holder::{Holder, WaitingProcess};
 pub use key::Key;
 pub use lease::Lease;
-pub use lease::reentrancy::current;
+pub use lease::reentrancy::{current, spawn_blocking};
+/// Runs an async function under a distributed lock.
+///
+/// <!--
 #[doc = include_str!("guide/attribute.md")]
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
@@ -111,6 +118,29 @@ pub use request::LockRequest;
 #[cfg(feature = "tower")]
 pub use shield::layer::{ShieldLayer, ShieldService};
 pub use shield::{Shield, shield};
+
+/// Ties your own PostgreSQL transaction to a lease. The locks must be in the same database as your
+/// data. See [`guide::protecting_data`] and [`guide::postgres`].
+///
+/// With sqlx, use `TiedTransaction` (feature `sqlx` or `sqlx-0_8`). Any other client runs the
+/// statement of [`Tie`](postgres::Tie).
+#[cfg(feature = "postgres")]
+pub mod postgres {
+    pub use crate::backend::postgres::schema::SCHEMA;
+    #[cfg(feature = "__sqlx")]
+    pub use crate::builder::sqlx_pool::SqlxPool;
+    #[cfg(feature = "queue")]
+    pub use crate::jobs::IntoJob;
+    #[cfg(feature = "sqlx")]
+    pub use crate::transaction::sqlx_0_9::tied_transaction::TiedTransaction;
+    pub use crate::transaction::tie::Tie;
+
+    /// `TiedTransaction` for sqlx 0.8. In its examples, import it from this module.
+    #[cfg(feature = "sqlx-0_8")]
+    pub mod sqlx_0_8 {
+        pub use crate::transaction::sqlx_0_8::tied_transaction::TiedTransaction;
+    }
+}
 
 /// A simulated network, for deterministic tests that run the real client.
 #[cfg(feature = "__simulation")]
@@ -136,6 +166,6 @@ pub mod __private {
     #[cfg(feature = "once")]
     pub use crate::once::attribute::{Cacheable, Once, result_codec};
     #[cfg(feature = "once")]
-    pub use crate::once::record::{Fingerprint, fingerprint};
+    pub use crate::once::record::Fingerprinted;
     pub use crate::options::CallOptions;
 }

@@ -7,12 +7,13 @@ use crate::error::LockError;
 /// The category of an error, which is all that a client gets to see.
 #[derive(Clone, Copy)]
 enum Kind {
-    Conflict,
-    Unavailable,
-    InvalidKey,
+    Conflict = 409,
+    NoPermit = 429,
+    Unavailable = 503,
+    InvalidKey = 400,
     #[cfg(feature = "once")]
-    Mismatch,
-    Internal,
+    Mismatch = 422,
+    Internal = 500,
 }
 
 impl LockError {
@@ -23,6 +24,7 @@ impl LockError {
     /// | error | HTTP | gRPC | [`retry_after`](Self::retry_after) |
     /// | --- | --- | --- | --- |
     /// | [`is_conflict`](Self::is_conflict) | 409 | `ABORTED` | 1 s |
+    /// | the same for a call with `permits` | 429 | `RESOURCE_EXHAUSTED` | 1 s |
     /// | [`is_unavailable`](Self::is_unavailable), `QueueFull` | 503 | `UNAVAILABLE` | 1 s |
     /// | [`InvalidKey`](Self::InvalidKey) | 400 | `INVALID_ARGUMENT` | none |
     /// | `ResultMismatch` | 422 | `INVALID_ARGUMENT` | none |
@@ -36,14 +38,7 @@ impl LockError {
     /// ```
     #[must_use]
     pub fn http_status(&self) -> u16 {
-        match self.kind() {
-            Kind::Conflict => 409,
-            Kind::Unavailable => 503,
-            Kind::InvalidKey => 400,
-            #[cfg(feature = "once")]
-            Kind::Mismatch => 422,
-            Kind::Internal => 500,
-        }
+        self.kind() as u16
     }
 
     /// Returns how long a client should wait before it repeats its request, for the header
@@ -65,11 +60,12 @@ impl LockError {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         // The right delay is unknown, so use the smallest non-zero value that the header allows.
-        matches!(self.kind(), Kind::Conflict | Kind::Unavailable).then_some(Duration::from_secs(1))
+        matches!(self.kind(), Kind::Conflict | Kind::NoPermit | Kind::Unavailable).then_some(Duration::from_secs(1))
     }
 
     fn kind(&self) -> Kind {
         match self {
+            Self::Conflict { wanted_permit, .. } if *wanted_permit => Kind::NoPermit,
             Self::Conflict { .. } => Kind::Conflict,
             Self::Unavailable { .. } | Self::ShutDown { .. } => Kind::Unavailable,
             #[cfg(feature = "queue")]
@@ -87,6 +83,7 @@ impl LockError {
     fn report(&self) -> &'static str {
         match self.kind() {
             Kind::Conflict => "another request is in progress",
+            Kind::NoPermit => "too many requests are in progress",
             Kind::Unavailable => "service unavailable",
             Kind::InvalidKey => "an identifier in the request is too long or invalid",
             #[cfg(feature = "once")]
@@ -136,6 +133,7 @@ impl From<LockError> for tonic::Status {
     fn from(error: LockError) -> Self {
         let code = match error.kind() {
             Kind::Conflict => tonic::Code::Aborted,
+            Kind::NoPermit => tonic::Code::ResourceExhausted,
             Kind::Unavailable => tonic::Code::Unavailable,
             Kind::InvalidKey => tonic::Code::InvalidArgument,
             #[cfg(feature = "once")]

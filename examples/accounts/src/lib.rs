@@ -25,7 +25,7 @@ pub enum Error {
     key = "payment:<customer>:<id>",
     on_conflict = "retry",
     once = "24h",
-    fingerprint = cents.to_be_bytes(),
+    fingerprint = cents,
 )]
 pub async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
@@ -51,3 +51,8 @@ pub async fn shutdown(locks: LockManager) {
     tokio::time::sleep(Duration::from_secs(2)).await;
     locks.shutdown(Duration::from_secs(20)).await;
 }
+
+/// The doctests of this page need sqlx, which the library's own tests do not build.
+#[cfg(doctest)]
+#[doc = include_str!("../../../lock-runtime/src/guide/protecting_data.md")]
+mod protecting_data {}

@@ -1,10 +1,9 @@
 //! The database code of `guide::protecting_data`. A `tidy` test checks that the guide matches it.
 
 use accounts::Error;
-use diesel::sql_types::Text;
-use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
 use lock_runtime::jobs::PreparedJob;
-use lock_runtime::postgres::{Tie, TiedTransaction};
+use lock_runtime::postgres::Tie;
+use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
 use sqlx::{PgConnection, PgPool};
@@ -39,7 +38,7 @@ async fn place_order(pool: &PgPool, id: i64) -> Result<(), Error> {
     Ok(tx.commit().await?)
 }
 
-#[distributed_lock(key = "refund:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = receipt.to_be_bytes())]
+#[distributed_lock(key = "refund:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = receipt)]
 async fn refund(pool: &PgPool, customer: i64, id: &str, receipt: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
     let refund = book_refund(&mut tx, receipt).await?;
@@ -105,27 +104,5 @@ async fn write_with_stale_fencing_token_is_rejected() -> Result<(), Box<dyn std:
     let late = add_note(&pool, 42, "c").await;
     assert!(late.is_err_and(|error| error.to_string().contains("later holder")));
     assert_eq!(server.sql("SELECT notes FROM orders"), "ab");
-    Ok(())
-}
-
-async fn tie_with_diesel(connection: &mut AsyncPgConnection) -> Result<(), Box<dyn std::error::Error>> {
-    let tie = Tie::current()?;
-    diesel::sql_query(Tie::SQL)
-        .bind::<Text, _>(tie.value())
-        .execute(connection)
-        .await?;
-    Ok(())
-}
-
-#[tokio::test]
-async fn diesel_ties_a_transaction() -> Result<(), Box<dyn std::error::Error>> {
-    let server = PostgresServer::start();
-    let locks = LockManager::connect(server.url()).await?;
-    let mut connection = AsyncPgConnection::establish(&server.url()).await?;
-    connection.batch_execute("BEGIN").await?;
-    locks.lock("a").run(tie_with_diesel(&mut connection)).await??;
-    assert!(locks.lock("a").try_acquire().await?.is_none());
-    connection.batch_execute("COMMIT").await?;
-    assert!(locks.lock("a").try_acquire().await?.is_some());
     Ok(())
 }

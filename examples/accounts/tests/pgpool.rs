@@ -1,7 +1,8 @@
 //! Locks and tied transactions behind Pgpool-II, which sends reads to a standby that lags behind.
 
 use lock_runtime::jobs::PreparedJob;
-use lock_runtime::postgres::{Tie, TiedTransaction};
+use lock_runtime::postgres::Tie;
+use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::{Pgpool, PostgresServer};
 use lock_tests::{TIMEOUT, eventually};

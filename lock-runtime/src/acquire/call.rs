@@ -620,7 +620,11 @@ impl<'a> AcquireCall<'a> {
     fn conflict(&self, holder: Option<StoredLock>) -> LockError {
         // A call that does not wait reports a wait of zero, not the duration of its request.
         let waited = self.options.wait.holder.map(|_| self.now().since(self.limits.started));
-        LockError::held_by(self.keys, waited.unwrap_or_default(), holder)
+        let mut error = LockError::held_by(self.keys, waited.unwrap_or_default(), holder);
+        if let LockError::Conflict { wanted_permit, .. } = &mut error {
+            *wanted_permit = matches!(self.options.mode, crate::options::LockMode::Permits(_));
+        }
+        error
     }
 
     fn shut_down(&self) -> LockError {

@@ -11,6 +11,16 @@ use super::Backend;
 use super::{BackendFuture, BackendResult, BoxFuture, Claim};
 use crate::holder::HeldLock;
 
+/// A request to release the lock `name`, whoever holds it.
+#[derive(Clone, Copy)]
+pub(crate) struct ForceRelease<'a> {
+    pub(crate) name: &'a str,
+    /// The operator's name, which [`Admin::released_by`] reports later.
+    pub(crate) by: &'a str,
+    /// If this owner token is set and does not hold the lock, nothing is released.
+    pub(crate) only: Option<&'a str>,
+}
+
 /// The implementations retry transient errors until the timeout.
 pub(crate) trait Admin: Send + Sync {
     /// Reads the lock `name`. Returns `None` if it is free.
@@ -21,19 +31,8 @@ pub(crate) trait Admin: Send + Sync {
     /// during the listing may be missing.
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>>;
 
-    /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free.
-    ///
-    /// `by` is the operator's name, which [`released_by`](Self::released_by) reports later.
-    ///
-    /// If `only` is set and that owner token does not hold the lock, does nothing and returns
-    /// false.
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool>;
+    /// Releases a lock, and notifies its waiters. Returns false if nothing was released.
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool>;
 
     /// Returns who force-released this claim's lock, or `None` if nobody did or it is unknown.
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;

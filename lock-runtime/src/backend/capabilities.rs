@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[cfg(feature = "once")]
-use super::ResultStore;
+use super::ResultBackend;
 #[cfg(feature = "queue")]
-use super::job_store::JobStore;
+use super::jobs::JobBackend;
 use super::release_retries::ReleaseRetries;
-use super::{Admin, ScheduleStore};
+use super::{Admin, ScheduleBackend};
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 
@@ -20,10 +20,10 @@ const ALL_BUT_REDLOCK: &str = "a `postgres://`, `memory://` or `redis://` URL (S
 pub(crate) struct Capabilities {
     pub(crate) admin: Option<Arc<dyn Admin>>,
     #[cfg(feature = "once")]
-    pub(crate) results: Option<Arc<dyn ResultStore>>,
+    pub(crate) results: Option<Arc<dyn ResultBackend>>,
     #[cfg(feature = "queue")]
-    pub(crate) jobs: Option<Arc<dyn JobStore>>,
-    pub(crate) schedules: Option<Arc<dyn ScheduleStore>>,
+    pub(crate) jobs: Option<Arc<dyn JobBackend>>,
+    pub(crate) schedules: Option<Arc<dyn ScheduleBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
     /// True if locks and jobs can be used in the application's database transactions.
@@ -55,16 +55,16 @@ impl Capabilities {
     }
 
     #[cfg(feature = "once")]
-    pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultStore>, LockError> {
+    pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultBackend>, LockError> {
         require(self.results.as_ref(), Some(key), "`once`")
     }
 
     #[cfg(feature = "queue")]
-    pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobStore>, LockError> {
+    pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobBackend>, LockError> {
         require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`")
     }
 
-    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleStore>, LockError> {
+    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleBackend>, LockError> {
         require(self.schedules.as_ref(), Some(key), "`every` or `cron`")
     }
 

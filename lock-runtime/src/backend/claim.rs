@@ -99,18 +99,6 @@ impl OwnerToken {
         self.since = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     }
 
-    #[cfg(test)]
-    pub(crate) fn for_test(token: u128, owner: &str) -> Self {
-        Self {
-            token: Uuid::from_u128(token),
-            owner: owner.into(),
-            function: "shop::ship",
-            long_hold: None,
-            since: 1_797_621_638_209,
-            mode: LockMode::Exclusive,
-        }
-    }
-
     /// The stored string: token, space, owner label, tab, function, tab, time. A non-exclusive lock
     /// adds a tab and either `shared` or the number of semaphore permits.
     pub(crate) fn text(&self) -> String {
@@ -142,5 +130,23 @@ impl OwnerToken {
             &since,
             mode,
         ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl OwnerToken {
+        pub(crate) fn for_test(token: u128, owner: &str) -> Self {
+            Self {
+                token: Uuid::from_u128(token),
+                owner: owner.into(),
+                function: "shop::ship",
+                long_hold: None,
+                since: 1_797_621_638_209,
+                mode: LockMode::Exclusive,
+            }
+        }
     }
 }

@@ -12,10 +12,10 @@ mod admin;
 pub(crate) mod capabilities;
 mod claim;
 mod cleanup;
-pub(crate) mod custom;
 mod error;
 #[cfg(feature = "queue")]
-pub(crate) mod job_store;
+pub(crate) mod jobs;
+pub(crate) mod lock_store;
 pub(crate) mod memory;
 pub(crate) mod net;
 #[cfg(feature = "postgres")]
@@ -24,8 +24,8 @@ pub(crate) mod postgres;
 pub(crate) mod redis;
 pub(crate) mod release_retries;
 #[cfg(feature = "once")]
-mod result_store;
-mod schedule_store;
+mod results;
+mod schedules;
 pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
@@ -38,9 +38,9 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{Notify, watch};
 
-pub(crate) use self::admin::Admin;
 #[cfg(feature = "__admin")]
 pub(crate) use self::admin::AllNamespaces;
+pub(crate) use self::admin::{Admin, ForceRelease};
 #[cfg(feature = "__admin")]
 pub use self::admin::{Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
@@ -51,8 +51,8 @@ pub(crate) use self::error::{
     Applied, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
 };
 #[cfg(feature = "once")]
-pub(crate) use self::result_store::ResultStore;
-pub(crate) use self::schedule_store::{NewRecord, Record, RecordKind, ScheduleStore};
+pub(crate) use self::results::{ResultBackend, StoreResult};
+pub(crate) use self::schedules::{NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord};
 pub(crate) use self::subscription::{Coverage, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;

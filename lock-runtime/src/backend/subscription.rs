@@ -9,7 +9,7 @@ pub(crate) enum SubscribeTo<'a> {
     Release(&'a str),
     /// The messages for a claim that has a position in the server's wait queue.
     Grant(&'a Claim),
-    /// The channel with this name, on which the [`JobStore`](super::job_store::JobStore) notifies
+    /// The channel with this name, on which the [`JobBackend`](super::jobs::JobBackend) notifies
     /// workers.
     #[cfg(feature = "queue")]
     Jobs(&'a str),
@@ -19,7 +19,10 @@ pub(crate) enum SubscribeTo<'a> {
 pub(crate) trait Subscription: Send {
     /// Resolves when the subscription is active. The current holder's release then triggers a
     /// notification. Call this method again after each notification. Cancel safe.
-    fn ready(&mut self) -> BoxFuture<'_, ()>;
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
 

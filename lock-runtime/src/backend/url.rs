@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::custom::{CustomBackend, DynStore};
+use super::lock_store::{DynStore, LockStoreBackend};
 use super::memory::MemoryBackend;
 use super::net::url::{check_login, parse};
 #[cfg(feature = "redlock")]
@@ -23,9 +23,14 @@ pub(crate) enum BackendAddress {
     /// The URLs of the Redlock servers.
     Redlock(Vec<String>),
     Store(Arc<dyn DynStore>),
-    #[cfg(feature = "sqlx")]
-    SqlxPool(sqlx::PgPool),
+    #[cfg(feature = "__sqlx")]
+    SqlxPool(PoolAddress),
 }
+
+/// The URL of an sqlx pool's database, and the pool's login.
+#[cfg(feature = "__sqlx")]
+#[derive(Clone)]
+pub struct PoolAddress(pub(crate) String, pub(crate) super::net::credentials::Credentials);
 
 /// Creates the backend, without connecting.
 ///
@@ -46,7 +51,7 @@ pub(crate) fn open(
     let is_postgres = match address {
         BackendAddress::Url(url) => url.to_ascii_lowercase().starts_with("postgres"),
         BackendAddress::Redlock(_) | BackendAddress::Store(_) => false,
-        #[cfg(feature = "sqlx")]
+        #[cfg(feature = "__sqlx")]
         BackendAddress::SqlxPool(_) => true,
     };
     if settings.notifications_url.is_some() && !is_postgres {
@@ -55,9 +60,13 @@ pub(crate) fn open(
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
-        BackendAddress::Store(store) => Arc::new(CustomBackend::new(Arc::clone(store), settings)?),
-        #[cfg(feature = "sqlx")]
-        BackendAddress::SqlxPool(pool) => Arc::new(super::postgres::sqlx_pool::open(pool, settings)?),
+        BackendAddress::Store(store) => Arc::new(LockStoreBackend::new(Arc::clone(store), settings)?),
+        #[cfg(feature = "__sqlx")]
+        BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(super::postgres::PostgresBackend::new(
+            url,
+            Some(login.clone()),
+            settings,
+        )?),
         #[cfg(feature = "redlock")]
         BackendAddress::Redlock(urls) => {
             let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
@@ -131,7 +140,11 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         scheme if scheme.starts_with("redis") || scheme == "unix" => Err(missing_feature("Redis", "redis")),
         _ => Err(invalid(
             "scheme",
-            format!("`{scheme}://` is unknown; use {}", schemes()),
+            format!(
+                "`{scheme}://` is not supported; use {}, or pass a store to `LockManager::builder().store(…)`: the \
+                 crates `lock-etcd` and `lock-kubernetes` have one, and `guide::stores` shows how to write your own",
+                schemes()
+            ),
         )),
     }
 }

@@ -27,6 +27,14 @@ impl Notifier {
         self.changed.notify_waiters();
     }
 
+    /// Like [`notify`](Self::notify), but keeps a grant until it is read.
+    pub(super) fn send(&self, notification: Notification) {
+        if notification != Notification::Changed {
+            *self.grant.lock() = Some(notification);
+        }
+        self.notify();
+    }
+
     pub(super) fn subscribe(self: &Arc<Self>) -> NotifierSubscription {
         NotifierSubscription {
             topic: Arc::clone(self),
@@ -59,10 +67,6 @@ impl NotifierSubscription {
 }
 
 impl Subscription for NotifierSubscription {
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         Box::pin(async {
             self.changed().await;

@@ -1,6 +1,8 @@
 //! The settings of a manager.
 
 mod connect;
+#[cfg(feature = "__sqlx")]
+pub(crate) mod sqlx_pool;
 
 use std::error::Error;
 use std::future::Future;
@@ -104,6 +106,8 @@ impl LockManagerBuilder {
     /// up a new password from [`set_connect_options`](sqlx::Pool::set_connect_options), but not a
     /// new address. For the checks of certificates, see [`postgres`](crate::guide::postgres).
     ///
+    /// Requires the feature `sqlx` for sqlx 0.9, or `sqlx-0_8` for sqlx 0.8.
+    ///
     /// ```no_run
     /// # async fn example(url: &str) -> Result<(), Box<dyn std::error::Error>> {
     /// let pool = sqlx::PgPool::connect(url).await?;
@@ -111,9 +115,10 @@ impl LockManagerBuilder {
     /// # Ok(())
     /// # }
     /// ```
-    #[cfg(feature = "sqlx")]
-    pub fn sqlx_pool(mut self, pool: &sqlx::PgPool) -> Self {
-        self.address = Some(BackendAddress::SqlxPool(pool.clone()));
+    #[cfg(feature = "__sqlx")]
+    #[cfg_attr(docsrs, doc(cfg(any(feature = "sqlx", feature = "sqlx-0_8"))))]
+    pub fn sqlx_pool(mut self, pool: &impl sqlx_pool::SqlxPool) -> Self {
+        self.address = Some(BackendAddress::SqlxPool(pool.address()));
         self
     }
 

@@ -503,8 +503,7 @@ pub(crate) trait BodySlot<R> {
 
 impl<R, F: Future<Output = R>> BodySlot<R> for Pin<&mut Option<F>> {
     fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>> {
-        let body = self.as_mut().as_pin_mut()?;
-        Some(body)
+        Some(self.as_mut().as_pin_mut()?)
     }
 
     fn clear(&mut self) {

@@ -85,29 +85,18 @@ impl ManagerContext {
         let held_leases = self.held_leases.len();
         let failing_leases = outage.failing(FailingOperation::Lease);
         let acquires = outage.failing(FailingOperation::Acquire);
+        let lasted_ms = was_logged.then(|| millis(now.since(since)));
+        let state = if was_logged { "still unavailable" } else { "unavailable" };
         telemetry.in_subscriber(|| {
-            if was_logged {
-                let lasted_ms = millis(now.since(since));
-                warn!(
-                    lasted_ms,
-                    held_leases,
-                    failing_leases,
-                    acquires,
-                    key,
-                    reason,
-                    "the lock backend is still unavailable; any held locks will be lost unless it recovers within \
-                     their ttl"
-                );
-            } else {
-                warn!(
-                    held_leases,
-                    failing_leases,
-                    acquires,
-                    key,
-                    reason,
-                    "the lock backend is unavailable; any held locks will be lost unless it recovers within their ttl"
-                );
-            }
+            warn!(
+                lasted_ms,
+                held_leases,
+                failing_leases,
+                acquires,
+                key,
+                reason,
+                "the lock backend is {state}; any held locks will be lost unless it recovers within their ttl"
+            );
         });
     }
 

@@ -17,7 +17,7 @@ use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
 use super::records::{Attempt, AttemptState, Records};
-use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleStore, retry_transient};
+use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleBackend, retry_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
@@ -271,7 +271,7 @@ enum Next {
 struct Schedule {
     candidate: Candidate,
     options: CallOptions,
-    store: Arc<dyn ScheduleStore>,
+    store: Arc<dyn ScheduleBackend>,
     /// The key with the namespace.
     key: Key,
     ticks: Ticks,

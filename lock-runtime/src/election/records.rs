@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join3;
 
-use crate::backend::{BackendResult, NewRecord, Record, RecordKind, ScheduleStore, retry_transient};
+use crate::backend::{BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, retry_transient};
 use crate::background::runtime::Deadline;
 
 /// The records of one periodic job. Times are milliseconds since 1970, by the server's clock.
@@ -17,7 +17,7 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) async fn read(store: &dyn ScheduleStore, name: &str, deadline: &Deadline) -> BackendResult<Self> {
+    pub(crate) async fn read(store: &dyn ScheduleBackend, name: &str, deadline: &Deadline) -> BackendResult<Self> {
         let read = |kind| retry_transient(deadline, move || store.read(name, kind, deadline.left()));
         let [definition, success, attempt] = RecordKind::ALL.map(read);
         let ((_, definition), (_, success), (now_ms, stored)) = try_join3(definition, success, attempt).await?;

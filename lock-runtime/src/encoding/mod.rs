@@ -94,6 +94,12 @@ pub(crate) fn object<'a, V: std::fmt::Display>(fields: impl IntoIterator<Item = 
     format!("{{{}}}", fields.into_iter().map(field).collect::<Vec<_>>().join(","))
 }
 
+/// Returns a hash of `value` that does not depend on the order of a map's entries. It is stored, so
+/// it must not depend on the version of any library either.
+pub(crate) fn hash_value<T: Serialize + ?Sized>(value: &T) -> Result<String, EncodingError> {
+    Ok(sha256(&to_value(value)?.canonical()))
+}
+
 /// Returns the SHA-256 hash of `bytes`, in hexadecimal.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     let hash = hmac_sha256::Hash::hash(bytes);

@@ -73,6 +73,31 @@ impl Value {
         }
     }
 
+    /// Returns the kind, the length and the content, so that different values give different bytes.
+    pub(super) fn canonical(&self) -> Vec<u8> {
+        let (kind, content) = match self {
+            Self::Unit => ('u', Vec::new()),
+            Self::None => ('n', Vec::new()),
+            Self::Some(inner) => ('s', inner.canonical()),
+            Self::Bool(flag) => ('b', vec![u8::from(*flag)]),
+            Self::Unsigned(number) => ('i', number.to_string().into()),
+            Self::Negative(number) => ('i', number.to_string().into()),
+            Self::Float(bits) => ('f', bits.to_be_bytes().into()),
+            Self::String(text) => ('t', text.clone().into()),
+            Self::Bytes(bytes) => ('y', bytes.clone()),
+            Self::Seq(elements) => ('l', elements.iter().flat_map(Self::canonical).collect()),
+            Self::Map(entries) => {
+                let entries = entries
+                    .iter()
+                    .map(|(key, value)| [key.canonical(), value.canonical()].concat());
+                let mut entries: Vec<_> = entries.collect();
+                entries.sort_unstable();
+                ('m', entries.concat())
+            }
+        };
+        [format!("{kind}{}:", content.len()).into(), content].concat()
+    }
+
     /// Sorts the elements for comparison, because equal hash maps and sets can iterate in different
     /// orders.
     pub(super) fn sorted(self) -> Self {

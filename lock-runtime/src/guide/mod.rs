@@ -1,82 +1,117 @@
-//! The user guide.
+//! The user guide. Start with [`getting_started`]. The page of [`distributed_lock`] lists the
+//! attribute's options and errors.
 //!
-//! | page | contents |
-//! | --- | --- |
-//! | [`getting_started`] | keys, conflict policies, guards, nested calls, when not to lock |
-//! | [`protecting_data`] | **a payment with sqlx**, tied transactions, fencing tokens, idempotency keys |
-//! | [`web_services`] | **a locked axum handler**, errors, disconnects, streams, shutdown |
-//! | [`lock_modes`] | semaphores, read-write locks, several keys |
-//! | [`leaders`] | **a nightly job**, leader election |
-//! | [`jobs`] | **webhooks in order**, the job queue and its workers |
-//! | [`testing`] | parallel tests, with and without a server |
-//! | [`redis`] | URLs, failovers, TLS, permissions |
-//! | [`postgres`] | TLS, poolers, the schema |
-//! | [`stores`] | etcd, Kubernetes, your own store |
-//! | [`production`] | a checklist, sizing, the CLI, logs, metrics |
-//! | [`troubleshooting`] | causes and fixes, by symptom |
-//! | [`migration`] | from a hand-written lock, advisory locks, Redisson, ShedLock or rslock; cron dialects |
-//!
-//! The page of [`distributed_lock`] lists the attribute's options and errors.
-//!
-//! Examples that use sqlx, diesel-async, actix-web or tonic are marked as not tested. Their tests
-//! are in `examples/accounts`.
+//! Examples that need a database client, actix-web or tonic may be marked as not tested. Their
+//! tests are in `examples/accounts`.
+
+// The pages are also read as Markdown, so each begins with a summary and with the files that its
+// links point to. `<!--` hides those lines from rustdoc, up to the `-->` that follows them.
 
 // These imports let the pages link to public items without a full path.
 #[cfg(feature = "queue")]
 use crate::jobs::*;
 use crate::*;
 
+/// Getting started: keys, conflict policies, guards, nested calls, and when not to use a lock.
+///
+/// <!--
 #[doc = include_str!("getting_started.md")]
 pub mod getting_started {}
 
+// The doctests of this page need sqlx, so `examples/accounts` runs them.
+#[cfg(not(doctest))]
 #[doc(alias = "once", alias = "idempotency", alias = "transaction", alias = "outbox")]
+/// Protecting data: a payment that is booked once, lost leases, tied transactions, fencing tokens
+/// and idempotency keys.
+///
+/// <!--
 #[doc = include_str!("protecting_data.md")]
 pub mod protecting_data {}
 
 #[doc(alias = "axum", alias = "actix", alias = "tonic", alias = "cancellation")]
+/// Web services: a locked handler, errors, clients that disconnect, streams and shutdown.
+///
+/// <!--
 #[doc = include_str!("web_services.md")]
 pub mod web_services {}
 
 #[doc(alias = "semaphore", alias = "rwlock")]
+/// Lock modes: semaphores, read-write locks, and several keys in one call.
+///
+/// <!--
 #[doc = include_str!("lock_modes.md")]
 pub mod lock_modes {}
 
 #[doc(alias = "cron", alias = "election")]
+/// Leaders and schedules: work that only one replica does.
+///
+/// <!--
 #[doc = include_str!("leaders.md")]
 pub mod leaders {}
 
+/// Jobs: calls of a function with `on_conflict = "queue"` that a worker runs later, in order for
+/// each key.
+///
+/// <!--
 #[doc = include_str!("jobs.md")]
 pub mod jobs {}
 
+#[doc(alias = "diesel")]
+/// Blocking code: diesel, long computations, and programs without async.
+///
+/// <!--
+#[doc = include_str!("blocking.md")]
+pub mod blocking {}
+
+/// Testing: in parallel, without a server, and without real delays.
+///
+/// <!--
 #[doc = include_str!("testing.md")]
 pub mod testing {}
 
 #[doc(alias = "valkey", alias = "redlock")]
+/// Locks in Redis or Valkey: URLs, server settings, failovers, TLS and permissions.
+///
+/// <!--
 #[doc = include_str!("redis.md")]
 pub mod redis {}
 
+/// Locks in PostgreSQL: connections, TLS, poolers, the schema, failovers and copies.
+///
+/// <!--
 #[doc = include_str!("postgres.md")]
 pub mod postgres {}
 
 #[doc(alias = "etcd", alias = "kubernetes", alias = "sqlite")]
+/// Other stores: etcd, Kubernetes Leases, or your own in three methods.
+///
+/// <!--
 #[doc = include_str!("stores.md")]
+#[doc = "[`sqlite_store.rs`]: #a-store-for-sqlite"]
 #[doc = "```"]
 #[doc = include_str!("sqlite_store.rs")]
 #[doc = "```"]
 pub mod stores {}
 
-// Embeds the image for rustdoc. This definition of `[page]` comes first, so it overrides the one in
-// the Markdown file, which points to `page.png`.
-#[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
-#[doc = ""]
 #[doc(alias = "metrics")]
+/// In production: a checklist, sizing, the CLI, logs, metrics and alerts.
+///
+/// <!--
 #[doc = include_str!("production.md")]
+#[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 pub mod production {}
 
+/// Troubleshooting, by symptom.
+///
+/// <!--
 #[doc = include_str!("troubleshooting.md")]
 pub mod troubleshooting {}
 
 #[doc(alias = "redisson", alias = "shedlock", alias = "rslock")]
 #[doc(alias = "pg_advisory_lock", alias = "pg_advisory_xact_lock")]
+/// Migrating from a hand-written lock, PostgreSQL's advisory locks, Redisson, ShedLock, rslock or
+/// another scheduler.
+///
+/// <!--
 #[doc = include_str!("migration.md")]
 pub mod migration {}

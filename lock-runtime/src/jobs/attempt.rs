@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::arguments::{Stored, Unreadable};
 use super::job_lease::JobLease;
 use super::registry::Function;
-use super::worker_state::WorkerState;
+use super::worker::execute::WorkerContext;
 use crate::error::{LockError, LostReason, with_sources};
 use crate::manager::LockManager;
 use crate::sync::Mutex;
@@ -35,10 +35,9 @@ tokio::task_local! {
 pub struct JobRun(Arc<JobRunShared>);
 
 struct JobRunShared {
-    manager: LockManager,
+    worker: Arc<WorkerContext>,
     function: &'static Function,
     arguments: Stored,
-    state: WorkerState,
     lease: JobLease,
     started: AtomicBool,
     report: Mutex<Option<RunReport>>,
@@ -60,17 +59,15 @@ pub(super) enum RunReport {
 
 impl JobRun {
     pub(super) fn new(
-        manager: LockManager,
+        worker: &Arc<WorkerContext>,
         function: &'static Function,
         arguments: Stored,
-        state: WorkerState,
         lease: JobLease,
     ) -> Self {
         Self(Arc::new(JobRunShared {
-            manager,
+            worker: Arc::clone(worker),
             function,
             arguments,
-            state,
             lease,
             started: AtomicBool::new(false),
             report: Mutex::new(None),
@@ -84,7 +81,7 @@ impl JobRun {
     }
 
     pub(super) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
-        let state = self.0.state.get();
+        let state = self.0.worker.state.get();
         state.ok_or_else(|| Unreadable::state(self.0.function.path, type_name::<T>()))
     }
 
@@ -130,7 +127,7 @@ impl JobRun {
     }
 
     pub(super) fn manager(&self) -> &LockManager {
-        &self.0.manager
+        &self.0.worker.manager
     }
 
     pub(super) fn lease(&self) -> &JobLease {

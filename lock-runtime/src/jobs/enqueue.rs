@@ -9,11 +9,11 @@ use tokio_util::task::TaskTracker;
 
 use super::arguments::Stored;
 use super::captured_call::CapturedCall;
+use super::client::JobClient;
 use super::payload::Payload;
-use super::store_client::JobStoreClient;
 use super::{Ticket, telemetry};
 use crate::backend::Applied;
-use crate::backend::job_store::{EnqueueReply, NewJob};
+use crate::backend::jobs::{EnqueueReply, NewJob};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::{LockManager, Precondition};
@@ -26,10 +26,7 @@ const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 /// then be enqueued behind them.
 pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
     manager.0.context.add_namespace(&mut key)?;
-    let (client, group) = (
-        JobStoreClient::new(manager, Some(&key))?,
-        Arc::<str>::from(key.as_str()),
-    );
+    let (client, group) = (JobClient::new(manager, Some(&key))?, Arc::<str>::from(key.as_str()));
     Ok(Box::pin(async move {
         let reply = client.request_for_call(move |store, timeout| {
             let group = Arc::clone(&group);
@@ -65,19 +62,16 @@ pub(super) async fn enqueue(
     call: CapturedCall,
     first: FirstAttempt,
 ) -> Result<Ticket, LockError> {
-    let (client, function) = (JobStoreClient::new(manager, Some(&call.key))?, call.function);
+    let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
     let (key, mut job) = new_job(manager, call)?;
     job.is_due = first == FirstAttempt::AtOnce;
-    let (ticket, job) = (Ticket(job.id), Arc::new(job));
+    let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
         ticket,
         must_withdraw: !function.coalesces,
     };
-    let request = client.request_for_call(move |store, timeout| {
-        let job = Arc::clone(&job);
-        Box::pin(async move { store.enqueue(&job, timeout).await })
-    });
+    let request = client.request_for_call(move |store, timeout| store.enqueue(&job, timeout));
     let reply = request.await;
     // A request that has failed may still have stored the job.
     pending.must_withdraw &= matches!(&reply, Err(failure) if failure.applied != Applied::No);
@@ -133,7 +127,7 @@ pub(super) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key,
 
 /// Withdraws the job if this guard is dropped before the backend has replied.
 struct PendingEnqueue<'a> {
-    client: &'a JobStoreClient,
+    client: &'a JobClient,
     ticket: Ticket,
     must_withdraw: bool,
 }

@@ -1,11 +1,12 @@
 //! The state of a job, as `Queue` returns it.
 
 use std::fmt;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::Ticket;
 use super::payload::Payload;
-use crate::backend::job_store::{JobRecord, JobState};
+use crate::backend::jobs::{JobRecord, JobState};
+use crate::duration::system_time;
 use crate::key::Key;
 
 /// How a job ended.
@@ -167,7 +168,7 @@ impl Job {
     /// Returns the time at which the job was enqueued.
     #[must_use]
     pub fn stored_at(&self) -> SystemTime {
-        system_time(self.record.stored)
+        system_time(self.record.stored).unwrap_or(UNIX_EPOCH)
     }
 
     /// Returns the scheduled time of the next attempt. The job may run earlier if its lock is
@@ -206,7 +207,7 @@ impl Job {
     }
 
     fn time_in_state(&self, states: &[JobState]) -> Option<SystemTime> {
-        states.contains(&self.record.state).then(|| system_time(self.record.at))
+        system_time(self.record.at).filter(|_| states.contains(&self.record.state))
     }
 
     /// Returns the number of attempts that have ended.
@@ -245,10 +246,4 @@ impl Job {
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()
     }
-}
-
-fn system_time(millis: u64) -> SystemTime {
-    UNIX_EPOCH
-        .checked_add(Duration::from_millis(millis))
-        .unwrap_or(UNIX_EPOCH)
 }

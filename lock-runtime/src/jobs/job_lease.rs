@@ -12,9 +12,9 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use super::Ticket;
+use super::client::JobClient;
 use super::job::FailureReason;
-use super::store_client::JobStoreClient;
-use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
+use crate::backend::jobs::{JobResult, LeasedJob, SettleReply, Settlement, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::join_all::join_all;
 use crate::error::LockError;
@@ -24,7 +24,7 @@ const LEASES_PER_REQUEST: usize = 100;
 
 /// The job leases of one worker, and the task that extends them.
 pub(super) struct JobLeases {
-    pub(super) client: JobStoreClient,
+    pub(super) client: JobClient,
     pub(super) lease: Duration,
     /// Maps the id of each leased job to the token of its job lease.
     held: Mutex<BTreeMap<Uuid, Uuid>>,
@@ -44,7 +44,7 @@ impl JobLeases {
     ///
     /// The task runs on the background thread, so it keeps working if a body blocks the worker's
     /// runtime.
-    pub(super) fn new(client: JobStoreClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
+    pub(super) fn new(client: JobClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let leases = Arc::new(Self {
             client,
             lease,
@@ -121,10 +121,7 @@ impl JobLeases {
         // expire. The heartbeat runs after a third of their ttl, so two thirds are left.
         let extended = self.client.request_with(
             lease * 2 / 3,
-            move |store, timeout| {
-                let leases = leases.clone();
-                Box::pin(async move { store.extend(&leases, lease, timeout).await })
-            },
+            move |store, timeout| store.extend(&leases, lease, timeout),
             |extended| extended,
         );
         for (&(id, token), extended) in batch.iter().zip(extended.await?) {
@@ -225,14 +222,17 @@ impl JobLease {
         // the job has ended and frees a slot here, because this worker then polls anyway.
         let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
+        let run = Settlement {
+            id,
+            token,
+            result,
+            notify,
+        };
         let (sender, receiver) = oneshot::channel();
         self.leases.client.request_in_background(
             &self.leases.settling,
             Duration::MAX,
-            move |store, timeout| {
-                let result = result.clone();
-                Box::pin(async move { store.settle(id, token, &result, notify, timeout).await })
-            },
+            move |store, timeout| store.settle(&run, timeout),
             move |reply| {
                 leases.forget(id, token);
                 drop(sender.send(reply));
@@ -256,7 +256,6 @@ impl Drop for JobLease {
         } else if std::thread::panicking() {
             JobResult::Retry {
                 delay: self.retry_delay,
-                for_lock: false,
                 cause: FailureReason::Exhausted.name().to_owned(),
                 error: "the worker panicked outside of the body".to_owned(),
             }

@@ -6,6 +6,7 @@
 mod arguments;
 mod attempt;
 mod captured_call;
+mod client;
 mod enqueue;
 mod job;
 mod job_lease;
@@ -16,7 +17,6 @@ mod queue;
 mod registry;
 mod return_type;
 mod run_or_enqueue;
-mod store_client;
 mod telemetry;
 mod ticket;
 mod worker;
@@ -27,12 +27,12 @@ mod tests;
 
 pub use self::job::{FailureReason, Job, JobOutcome};
 #[cfg(feature = "postgres")]
-pub use self::prepared_job::PreparedJob;
+pub use self::prepared_job::{IntoJob, PreparedJob};
 pub use self::queue::Queue;
 pub use self::return_type::{Outcome, Queued};
 pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
-pub use crate::backend::job_store::{Cancellation, JobState, QueueCounts};
+pub use crate::backend::jobs::{Cancellation, JobState, QueueCounts};
 pub use crate::job_settings::TracePropagation;
 
 /// The items that the macro's generated code uses for `on_conflict = "queue"`.
@@ -43,7 +43,7 @@ pub mod private {
     pub use super::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
     pub use super::attempt::{JobRun, Shown, ShownResult};
     pub use super::registry::{
-        DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
+        DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Running, State, StateType, run_by_worker, state,
     };
     pub use super::return_type::{FallibleOrQueued, QueueReturns, Queueable, returns_or_queues, returns_or_queues_by};
     pub use super::run_or_enqueue::{Entered, JobCall};

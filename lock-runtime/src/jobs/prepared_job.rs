@@ -89,3 +89,28 @@ impl fmt::Debug for PreparedJob {
             .finish_non_exhaustive()
     }
 }
+
+/// What `TiedTransaction::enqueue` accepts: the future of a function with
+/// `on_conflict = "queue"`, or a [`PreparedJob`].
+pub trait IntoJob {
+    #[doc(hidden)]
+    fn into_job(self) -> Result<PreparedJob, LockError>;
+}
+
+impl<F: Future<Output = Result<T, E>>, T: Queued, E> IntoJob for F {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        PreparedJob::new(self)
+    }
+}
+
+impl IntoJob for PreparedJob {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        Ok(self)
+    }
+}
+
+impl IntoJob for &PreparedJob {
+    fn into_job(self) -> Result<PreparedJob, LockError> {
+        Ok(self.clone())
+    }
+}

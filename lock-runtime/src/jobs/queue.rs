@@ -8,12 +8,12 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::captured_call::capture;
+use super::client::{JobClient, StoreRequest};
 use super::enqueue::{FirstAttempt, enqueue};
 use super::job::{FailureReason, Job, JobOutcome};
-use super::store_client::{JobStoreClient, StoreRequest};
 use super::{Queued, Ticket};
 use crate::backend::SubscribeTo;
-use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
+use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::duration::millis;
 use crate::error::LockError;
 use crate::manager::LockManager;
@@ -230,7 +230,7 @@ impl Queue {
     ///
     /// Cancel safe. The job is not affected.
     pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
-        let client = JobStoreClient::new(&self.manager, None)?;
+        let client = JobClient::new(&self.manager, None)?;
         let channel = client.store.end_channel(ticket.0);
         let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
         // Subscribe before reading the state, so that the job's end notification cannot be missed.
@@ -371,7 +371,7 @@ impl Queue {
     }
 
     pub(crate) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
-        let client = JobStoreClient::new(&self.manager, None)?;
+        let client = JobClient::new(&self.manager, None)?;
         client
             .request(request)
             .await

@@ -161,21 +161,10 @@ pub struct StateType {
     name: &'static str,
 }
 
-/// An entry of `DISTRIBUTED_LOCK_FUNCTIONS`.
-pub struct Registered(&'static Function);
-
-impl Registered {
-    /// Returns the entry for `function`.
-    #[must_use]
-    pub const fn new(function: &'static Function) -> Self {
-        Self(function)
-    }
-}
-
 /// All functions with `on_conflict = "queue"` in the binary. The linker collects the entries from
 /// all crates.
 #[linkme::distributed_slice]
-pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
+pub static DISTRIBUTED_LOCK_FUNCTIONS: [&'static Function];
 
 /// Adds an entry to `DISTRIBUTED_LOCK_FUNCTIONS`.
 ///
@@ -188,7 +177,7 @@ macro_rules! __submit {
         const _: () = {
             #[$crate::__private::queue::linkme::distributed_slice($crate::__private::queue::DISTRIBUTED_LOCK_FUNCTIONS)]
             #[linkme(crate = $crate::__private::queue::linkme)]
-            static REGISTERED: $crate::__private::queue::Registered = $registered;
+            static REGISTERED: &$crate::__private::queue::Function = $registered;
         };
     };
 }
@@ -201,7 +190,7 @@ impl Functions {
     /// have the same path (`formerly` included), or a function has two `#[state]` parameters of the
     /// same type.
     pub(super) fn of_this_program() -> Result<Self, LockError> {
-        let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().map(|registered| registered.0);
+        let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().copied();
         // Add the test function by hand: within this crate, the `unsafe_code` lint rejects
         // registering it through the linker.
         #[cfg(test)]

@@ -98,13 +98,11 @@ impl<T> Outcome<T> {
     label = "this type cannot carry a `LockError`",
     note = "write `Result<(), E>` or `Result<Outcome<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
-pub trait Queueable: Sized {
+pub trait Queueable: Fallible {
     /// Returns `Err`, with `error` converted to the function's error type.
     fn from_lock_error(error: LockError) -> Self;
     /// Returns the value for an enqueued call.
     fn queued(ticket: Ticket) -> Self;
-    /// Returns true for `Ok`.
-    fn is_success(&self) -> bool;
 }
 
 impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
@@ -114,10 +112,6 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
 
     fn queued(ticket: Ticket) -> Self {
         Ok(T::queued(ticket))
-    }
-
-    fn is_success(&self) -> bool {
-        self.is_ok()
     }
 }
 
@@ -135,7 +129,7 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     QueueReturns {
         refused: R::from_lock_error,
         queued: R::queued,
-        is_success: R::is_success,
+        is_success: |output| output.value().is_some(),
     }
 }
 

@@ -1,13 +1,11 @@
 //! The spans and events of jobs.
 
-use std::any::Any;
-
 use tracing::{Span, debug, error, info_span, warn};
 use uuid::Uuid;
 
 use super::Ticket;
 use super::payload::Payload;
-use crate::backend::job_store::{JobResult, LeasedJob, SettleReply};
+use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
@@ -110,19 +108,17 @@ pub(super) fn run_settled(
 }
 
 pub(super) fn not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
-    let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) else {
-        return;
-    };
-    warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
-        the job may still run");
+    if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
+        warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
+            the job may still run");
+    }
 }
 
 pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
-    let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) else {
-        return;
-    };
-    warn!(ticket = %job.id, reason, suppressed, "could not save the outcome of a job; the job may run again after \
-        `job_ttl` expires");
+    if let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) {
+        warn!(ticket = %job.id, reason, suppressed, "could not save the outcome of a job; the job may run again after \
+            `job_ttl` expires");
+    }
 }
 
 /// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
@@ -168,10 +164,4 @@ pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
             "a job's task panicked in lock-runtime, not in your function; the job may run again. Please report this bug"
         );
     }
-}
-
-pub(super) fn panic_text(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    text.unwrap_or_else(|| "the job panicked without a message".to_owned())
 }

@@ -57,21 +57,7 @@ impl Serialize for Ticket {
 
 impl<'de> Deserialize<'de> for Ticket {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-
-        impl de::Visitor<'_> for Text {
-            type Value = Ticket;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a ticket, which is a UUID")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Ticket, E> {
-                text.parse().map_err(E::custom)
-            }
-        }
-
-        deserializer.deserialize_str(Text)
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }
 

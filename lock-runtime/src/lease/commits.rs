@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio_util::task::TaskTracker;
-#[cfg(feature = "sqlx")]
+#[cfg(feature = "__sqlx")]
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::background::clock::BootInstant;
@@ -30,13 +30,13 @@ pub(crate) struct Commits {
 
 impl Commits {
     /// Registers a commit. Drop the token after its outcome has been sent to the body.
-    #[cfg(feature = "sqlx")]
+    #[cfg(feature = "__sqlx")]
     pub(crate) fn begin(&self) -> TaskTrackerToken {
         self.running.token()
     }
 
     /// Counts a success. Call this before it is sent to the body.
-    #[cfg(feature = "sqlx")]
+    #[cfg(feature = "__sqlx")]
     pub(crate) fn succeed(&self) {
         self.successes.fetch_add(1, Ordering::SeqCst);
     }

@@ -1,5 +1,5 @@
 //! Tracks the leases of the locked bodies that enclose the running code. A spawned task or thread
-//! does not inherit them.
+//! does not inherit them, except through [`spawn_blocking`].
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -66,6 +66,52 @@ impl HeldLeases {
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
     HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|handle| handle.lease().clone()))
+}
+
+/// Like [`tokio::task::spawn_blocking`], but keeps the locks of all enclosing bodies held until
+/// `work` has ended, even if the locked call is dropped. Their leases are renewed meanwhile, and
+/// [`current`] works in `work`. Outside a locked body, this is the same as tokio's function.
+///
+/// Nothing can stop `work`. After a lost lease, `max_hold` or the grace period of a shutdown, it
+/// continues without the lock, perhaps beside a `compensate`. Call [`Lease::ensure_held`] before
+/// a step that cannot be undone. [`guide::blocking`](crate::guide::blocking) has more.
+///
+/// ```
+/// use lock_runtime::{current, distributed_lock, spawn_blocking};
+///
+/// #[distributed_lock(key = "report")]
+/// async fn render() -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
+///     Ok(spawn_blocking(|| current().is_some_and(|lease| lease.is_held())).await?)
+/// }
+/// ```
+///
+/// # Panics
+///
+/// Panics outside of a tokio runtime.
+///
+/// # Cancel safety
+///
+/// If the handle is dropped, `work` continues, and the locks are released when it has ended.
+#[track_caller]
+pub fn spawn_blocking<F, R>(work: F) -> task::JoinHandle<R>
+where
+    F: FnOnce() -> R + Send + 'static,
+    R: Send + 'static,
+{
+    /// `handles` go from the innermost body to the outermost.
+    fn run_within<R>(mut handles: Vec<LeaseHandle>, work: impl FnOnce() -> R) -> R {
+        let mut outermost = handles.pop();
+        if outermost.is_none() {
+            return work();
+        }
+        let output = enter(&mut outermost, || run_within(handles, work));
+        // A drop would count as a cancellation.
+        drop(outermost.and_then(|mut handle| handle.release()));
+        output
+    }
+
+    let handles = HELD_LEASES.with_borrow(|held| held.held_in(task::try_id()).cloned().collect());
+    task::spawn_blocking(move || run_within(handles, work))
 }
 
 /// Calls `poll` with the lease of `handle` visible to [`current`] and to nested locked calls. The

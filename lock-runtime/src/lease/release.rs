@@ -235,7 +235,13 @@ async fn store_result(
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
     let stored = crate::backend::retry_transient(&deadline, || async {
         let release = must_release.then(|| lease.after_release());
-        let stored = results.store(claim, result, release, ttl, timeout()).await;
+        let request = crate::backend::StoreResult {
+            claim,
+            result,
+            release,
+            ttl,
+        };
+        let stored = results.store(request, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // Renew the lease, so that the lock does not expire while storing the result is
             // retried. This works even if storing failed because the server is out of memory.

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, Acquisition};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{BackendResult, BoxFuture};
+use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
@@ -239,9 +239,10 @@ impl LockManager {
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
         let (active_leases, context) = (Arc::clone(&self.0.acquirer(&key)?.active_leases), &self.0.context);
         let admin = context.capabilities.admin(Some(&key))?;
+        let (by, only) = (&*context.owner, only.as_deref());
         let release = async |name: &str| {
             let released = admin
-                .force_release(name, &context.owner, only.as_deref(), INSPECT_TIMEOUT)
+                .force_release(ForceRelease { name, by, only }, INSPECT_TIMEOUT)
                 .await;
             active_leases.check(name);
             released

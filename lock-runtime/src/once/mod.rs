@@ -7,7 +7,6 @@ mod request;
 use std::future::Future;
 use std::ops::ControlFlow::Continue;
 use std::pin::Pin;
-use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
@@ -61,14 +60,13 @@ impl LockManager {
     /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock.
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
-        let results = self.0.context.capabilities.results(&key)?;
-        let schedules = self.0.context.capabilities.schedules(&key)?;
-        self.request(key, async |name| {
-            let result = results.forget(name, INSPECT_TIMEOUT);
-            let records = RecordKind::ALL.map(|kind| schedules.forget(name, kind, INSPECT_TIMEOUT));
-            Ok(try_join_all(records.into_iter().chain([result])).await?.contains(&true))
-        })
-        .await
+        self.0.context.capabilities.results(&key)?;
+        let (records, kinds) = (self.0.context.capabilities.schedules(&key)?, RecordKind::ALL.map(Some));
+        let forget = async |name: &str| {
+            let kinds = kinds.into_iter().chain([None]);
+            try_join_all(kinds.map(|kind| records.forget(name, kind, INSPECT_TIMEOUT))).await
+        };
+        Ok(self.request(key, forget).await?.contains(&true))
     }
 
     /// Returns the cached result, or runs `body` under the lock. Returns `Ok(Err(_))` if the lease
@@ -84,7 +82,7 @@ impl LockManager {
         handle: &mut Option<LeaseHandle>,
         body: Pin<&mut F>,
     ) -> Result<Result<R, LostReason>, LockError> {
-        check_once(&key, spec.ttl)?;
+        check_once(&key, &spec)?;
         self.0.context.capabilities.results(&key)?;
         let (mut keys, mut options) = (key.clone().into(), *options);
         // `once` allows `permits = 1`, but its body must run alone.
@@ -135,7 +133,12 @@ impl LockManager {
     }
 }
 
-fn check_once(key: &Key, result_ttl: Duration) -> Result<(), LockError> {
+fn check_once(key: &Key, spec: &ResultSpec) -> Result<(), LockError> {
+    if let Some(Err(error)) = &spec.fingerprint {
+        let reason = format!("the value cannot be serialized ({error}); pass one that can");
+        return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
+    }
+    let result_ttl = spec.ttl;
     if result_ttl.is_zero() || result_ttl > MAX_DURATION {
         let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
         return Err(LockError::invalid_option(Some(key), "once", reason));

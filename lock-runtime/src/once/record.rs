@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
 
 use crate::duration::millis;
-use crate::encoding::{EncodingError, Fields, ReadBack, field, object, sha256};
+use crate::encoding::{EncodingError, Fields, ReadBack, field, hash_value, object};
 use crate::error::{LockError, OtherFunction};
 use crate::key::Key;
 use crate::sync::Mutex;
@@ -24,13 +24,26 @@ use crate::sync::Mutex;
 /// Decodes a cached value as the return type `R`.
 pub(crate) type ReadResult<R> = fn(&str) -> Result<R, EncodingError>;
 
-/// The SHA-256 hash of the user's `fingerprint = …` value, in hexadecimal.
-#[derive(Debug, Clone)]
-pub struct Fingerprint(Box<str>);
+/// The hash of the user's `fingerprint = …` value, or the reason why it cannot be serialized.
+pub(crate) type Fingerprint = Result<String, String>;
 
-/// Hashes the user's `fingerprint = …` value.
-pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
-    Fingerprint(sha256(request.as_ref()).into())
+/// Equivalent to `Serialize`; the trait gives a clearer compile error.
+#[diagnostic::on_unimplemented(
+    message = "a value of type `{Self}` cannot be a `fingerprint`",
+    label = "this value must be `serde::Serialize`",
+    note = "for a type that you define: add `#[derive(serde::Serialize)]` to its definition",
+    note = "for a wrapper such as `Json` or `Bytes`: write `fingerprint = *value`"
+)]
+pub trait Fingerprinted {
+    /// Hashes the value.
+    fn fingerprint(&self) -> Fingerprint;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: serde::Serialize + ?Sized> Fingerprinted for T {
+    fn fingerprint(&self) -> Fingerprint {
+        hash_value(self).map_err(|error| error.to_string())
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -90,7 +103,10 @@ impl ResultSpec {
                 qualified.as_deref().filter(|qualified| Some(*qualified) != path),
             ),
             ("request", self.request),
-            ("fingerprint", self.fingerprint.as_ref().map(|hash| &*hash.0)),
+            (
+                "fingerprint",
+                self.fingerprint.as_ref().and_then(|hash| hash.as_deref().ok()),
+            ),
             ("error", value.err()),
         ];
         let labels = labels
@@ -117,8 +133,8 @@ impl ResultSpec {
         }
         // Compare only if both calls have a fingerprint, because a deploy may have added or removed
         // the option between them.
-        if let (Some(own), Some(stored)) = (&self.fingerprint, field::<String>(&fields, "fingerprint"))
-            && *own.0 != stored
+        if let (Some(Ok(own)), Some(stored)) = (&self.fingerprint, field::<String>(&fields, "fingerprint"))
+            && *own != stored
         {
             return Err(LockError::ResultMismatch {
                 key: key.clone(),

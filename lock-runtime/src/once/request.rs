@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::attribute::result_codec;
-use super::record::{ResultSpec, fingerprint};
+use super::record::{Fingerprinted, ResultSpec};
 use crate::error::LockError;
 use crate::lease::run;
 use crate::request::LockRequest;
@@ -14,6 +14,10 @@ impl LockRequest {
     /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
     /// call with a different fingerprint gets [`LockError::ResultMismatch`]. Fingerprints are
     /// compared only if both calls have one, so a deploy can safely add this option.
+    ///
+    /// The order of a map's entries does not matter, but that of a sequence does, and a `HashSet`
+    /// is a sequence in random order. If the value cannot be serialized, `run_once` returns
+    /// [`LockError::InvalidOption`].
     ///
     /// Only `run_once` supports this option. The other methods that acquire the lock return
     /// [`LockError::InvalidOption`].
@@ -35,8 +39,8 @@ impl LockRequest {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
-        self.fingerprint = Some(fingerprint(&request));
+    pub fn fingerprint(mut self, request: impl serde::Serialize) -> Self {
+        self.fingerprint = Some(request.fingerprint());
         self
     }
 

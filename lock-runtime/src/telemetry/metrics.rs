@@ -35,27 +35,6 @@ impl HoldEnd {
     }
 }
 
-/// Measures the locks of one call site.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LockMetrics {
-    #[cfg(feature = "metrics")]
-    series: &'static recorded::Series,
-}
-
-/// Measures how long a lock is held, from the grant to the release.
-pub(crate) struct HoldMetrics {
-    #[cfg(feature = "metrics")]
-    series: &'static recorded::Series,
-    #[cfg(feature = "metrics")]
-    active: ::metrics::Gauge,
-}
-
-/// Measures one acquire. Dropping it without a result records the acquire as cancelled.
-pub(crate) struct AcquireMetrics {
-    #[cfg(feature = "metrics")]
-    pending: Option<recorded::PendingAcquire>,
-}
-
 /// Counts a periodic job for as long as its latest tick has not succeeded.
 pub(crate) struct OverdueGauge {
     #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "nothing is measured"))]
@@ -92,13 +71,18 @@ impl Drop for OverdueGauge {
 mod nothing {
     use super::*;
 
+    #[derive(Debug, Clone, Copy)]
+    pub(crate) struct LockMetrics;
+    pub(crate) struct HoldMetrics;
+    pub(crate) struct AcquireMetrics;
+
     impl LockMetrics {
         pub(crate) fn new(_name: &'static str) -> Self {
-            Self {}
+            Self
         }
 
         pub(crate) fn granted(self) -> HoldMetrics {
-            HoldMetrics {}
+            HoldMetrics
         }
 
         #[cfg(feature = "once")]
@@ -113,7 +97,7 @@ mod nothing {
 
     impl AcquireMetrics {
         pub(crate) fn start(_lock: LockMetrics, _conflict_label: &'static str, _now: fn() -> Duration) -> Self {
-            Self {}
+            Self
         }
 
         pub(crate) fn finish(self, _granted: Result<Duration, &LockError>) {}
@@ -198,7 +182,7 @@ mod recorded {
     /// The gauges and histograms themselves are not cached, because an exporter may delete idle
     /// series.
     #[derive(Debug)]
-    pub(crate) struct Series {
+    struct Series {
         lock: &'static str,
         pending: Key,
         acquired: Key,
@@ -244,15 +228,17 @@ mod recorded {
         with_recorder(|recorder| recorder.register_histogram(key, &METADATA))
     }
 
+    /// Measures the locks of one call site.
+    #[derive(Debug, Clone, Copy)]
+    pub(crate) struct LockMetrics(&'static Series);
+
     impl LockMetrics {
         pub(crate) fn new(name: &'static str) -> Self {
-            Self {
-                series: Series::of(name),
-            }
+            Self(Series::of(name))
         }
 
         pub(crate) fn granted(self) -> HoldMetrics {
-            let (series, active) = (self.series, gauge_of(&self.series.active));
+            let (series, active) = (self.0, gauge_of(&self.0.active));
             active.increment(1.0);
             HoldMetrics { series, active }
         }
@@ -260,8 +246,14 @@ mod recorded {
         /// Records a call that ended without the lock, because it found a cached result.
         #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
-            histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);
+            histogram!(ACQUIRE_DURATION, "lock" => self.0.lock, "outcome" => outcome).record(took);
         }
+    }
+
+    /// Measures how long a lock is held, from the grant to the release.
+    pub(crate) struct HoldMetrics {
+        series: &'static Series,
+        active: Gauge,
     }
 
     impl HoldMetrics {
@@ -293,74 +285,65 @@ mod recorded {
         }
     }
 
-    pub(crate) struct PendingAcquire {
+    /// Measures one acquire. Dropping it without a result records the acquire as cancelled.
+    pub(crate) struct AcquireMetrics {
         series: &'static Series,
-        gauge: Gauge,
+        pending: Gauge,
         conflict_label: &'static str,
         now: fn() -> Duration,
         started: Duration,
-    }
-
-    impl PendingAcquire {
-        fn granted(self, at: Duration) {
-            self.gauge.decrement(1.0);
-            histogram_of(&self.series.acquired).record(at.saturating_sub(self.started));
-        }
-
-        fn end(self, outcome: &'static str) {
-            self.gauge.decrement(1.0);
-            let duration = histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome);
-            duration.record((self.now)().saturating_sub(self.started));
-        }
+        /// The outcome that is recorded when this value is dropped.
+        outcome: Option<&'static str>,
     }
 
     impl AcquireMetrics {
         pub(crate) fn start(lock: LockMetrics, conflict_label: &'static str, now: fn() -> Duration) -> Self {
-            let gauge = gauge_of(&lock.series.pending);
-            gauge.increment(1.0);
-            let pending = PendingAcquire {
-                series: lock.series,
-                gauge,
+            let pending = gauge_of(&lock.0.pending);
+            pending.increment(1.0);
+            Self {
+                series: lock.0,
+                pending,
                 conflict_label,
                 started: now(),
                 now,
-            };
-            Self { pending: Some(pending) }
+                outcome: Some("cancelled"),
+            }
         }
 
         /// Ends the measurement without recording a duration. Use this when the call's outcome is
         /// recorded elsewhere, as for a waiting call that receives a cached result.
         pub(crate) fn discard(mut self) {
-            if let Some(pending) = self.pending.take() {
-                pending.gauge.decrement(1.0);
-            }
+            self.outcome = None;
         }
 
         /// Records the acquire's result. `Ok` holds the time of the grant, on the clock passed to
         /// `start`.
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
-            let Some(pending) = self.pending.take() else {
-                return;
-            };
-            let conflict_label = pending.conflict_label;
             match granted {
-                Ok(at) => pending.granted(at),
-                Err(error) if error.is_conflict() => pending.end(conflict_label),
-                Err(_) => pending.end("unavailable"),
+                Ok(at) => {
+                    histogram_of(&self.series.acquired).record(at.saturating_sub(self.started));
+                    self.discard();
+                }
+                Err(error) if error.is_conflict() => self.outcome = Some(self.conflict_label),
+                Err(_) => self.outcome = Some("unavailable"),
             }
         }
     }
 
     impl Drop for AcquireMetrics {
         fn drop(&mut self) {
-            if let Some(pending) = self.pending.take() {
-                pending.end("cancelled");
+            self.pending.decrement(1.0);
+            if let Some(outcome) = self.outcome {
+                let duration = histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome);
+                duration.record((self.now)().saturating_sub(self.started));
             }
         }
     }
 }
 
-#[cfg(feature = "metrics")]
-pub(crate) use recorded::describe;
+#[cfg(not(feature = "metrics"))]
+pub(crate) use nothing::{AcquireMetrics, HoldMetrics, LockMetrics};
 #[cfg(all(feature = "metrics", feature = "queue"))]
 pub(crate) use recorded::queue;
+#[cfg(feature = "metrics")]
+pub(crate) use recorded::{AcquireMetrics, HoldMetrics, LockMetrics, describe};

@@ -43,14 +43,12 @@ impl Telemetry {
         if LevelFilter::current() == LevelFilter::OFF {
             return Self::DISABLED;
         }
-        let subscriber = CallerSubscriber {
-            dispatch: dispatcher::get_default(Dispatch::clone),
-            span: Span::current(),
-            redact,
-        };
-        Self {
-            subscriber: Some(Box::new(subscriber)),
-        }
+        Self::new(dispatcher::get_default(Dispatch::clone), Span::current(), redact)
+    }
+
+    fn new(dispatch: Dispatch, span: Span, redact: bool) -> Self {
+        let subscriber = Some(Box::new(CallerSubscriber { dispatch, span, redact }));
+        Self { subscriber }
     }
 
     /// Opens the span of a newly granted lease. `waited` returns how long the acquire took.
@@ -79,14 +77,7 @@ impl Telemetry {
         let Ok(span) = catch_unwind(AssertUnwindSafe(opened)) else {
             return Self::DISABLED;
         };
-        let subscriber = CallerSubscriber {
-            dispatch: subscriber.dispatch.clone(),
-            span,
-            redact,
-        };
-        Self {
-            subscriber: Some(Box::new(subscriber)),
-        }
+        Self::new(subscriber.dispatch.clone(), span, redact)
     }
 
     /// The lease's span, in which the body runs.
@@ -213,7 +204,10 @@ impl CallerSubscriber {
 }
 
 pub(crate) fn conflict(error: &LockError, redact: bool) {
-    if let LockError::Conflict { key, waited, holder } = error {
+    if let LockError::Conflict {
+        key, waited, holder, ..
+    } = error
+    {
         let holder = holder.as_deref();
         let owner = holder.map(Holder::owner);
         let remaining_ms = holder.map(|holder| millis(holder.remaining()));

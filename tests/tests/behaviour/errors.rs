@@ -162,3 +162,37 @@ fn conflict_lost_and_unavailable_errors_have_public_constructors() {
     assert!(conflict.is_conflict() && lost.is_lost() && LockError::unavailable("down").is_unavailable());
     assert_eq!([conflict.key(), lost.key()], [Some(&"a".into()); 2]);
 }
+
+#[tokio::test]
+async fn call_without_permit_is_429() {
+    lock_tests::each_backend(async |fixture| {
+        let request = |wait| {
+            fixture
+                .manager()
+                .lock("exports")
+                .wait(std::time::Duration::from_millis(wait))
+        };
+        let _permit = fixture
+            .another_manager()
+            .lock("exports")
+            .permits(1)
+            .acquire()
+            .await
+            .unwrap();
+        for wait in [0, 50] {
+            let error = request(wait).permits(1).acquire().await.unwrap_err();
+            assert!(error.is_conflict() && error.retry_after().is_some());
+            assert_eq!(error.http_status(), 429);
+        }
+        assert_eq!(request(0).acquire().await.unwrap_err().http_status(), 409);
+    })
+    .await;
+}
+
+#[test]
+fn url_of_other_store_points_to_stores() {
+    for url in ["etcd://127.0.0.1:2379", "mysql://db/shop"] {
+        let error = lock_runtime::LockManager::connect_lazy(url).unwrap_err().to_string();
+        assert!(error.contains("`lock-etcd`") && error.contains("your own"), "{error}");
+    }
+}

@@ -10,6 +10,7 @@
     reason = "a test that cannot continue fails with a message"
 )]
 
+mod blocking;
 mod compensation;
 mod conflicts;
 mod current;

@@ -340,6 +340,67 @@ async fn fingerprints_are_compared_only_when_both_are_set() {
     .await;
 }
 
+/// Returns whether a call with the fingerprint `second` gets the result of a call with `first`.
+async fn is_same_request<T: Serialize>(first: T, second: T) -> bool {
+    let locks = LockManager::in_memory();
+    let call = |request| {
+        locks
+            .lock("a")
+            .fingerprint(request)
+            .run_once(DAY, async { Ok::<_, ()>(()) })
+    };
+    call(first).await.unwrap().unwrap();
+    match call(second).await {
+        Err(LockError::ResultMismatch { .. }) => false,
+        repeat => repeat.unwrap().is_ok(),
+    }
+}
+
+#[tokio::test]
+async fn fingerprint_ignores_only_order_of_map_entries() {
+    let map = |value| {
+        vec![
+            (0..30)
+                .map(|key| ((key, key), value))
+                .collect::<std::collections::HashMap<_, _>>(),
+        ]
+    };
+    assert!(is_same_request(map(1), map(1)).await);
+    assert!(is_same_request(f64::NAN, f64::NAN).await);
+    assert!(!is_same_request(map(1), map(2)).await);
+    assert!(!is_same_request([1, 2], [2, 1]).await);
+    assert!(!is_same_request(("ab", "c"), ("a", "bc")).await);
+    assert!(!is_same_request(None, Some(None::<u8>)).await);
+    assert!(!is_same_request(None, Some(f64::NAN)).await);
+    assert!(!is_same_request(f64::INFINITY, f64::NAN).await);
+    assert!(!is_same_request(u128::MAX, u128::MAX - 1).await);
+}
+
+#[tokio::test]
+async fn fingerprint_borrows_its_values_and_is_checked_before_any_request() {
+    #[distributed_lock(key = "payment", once = "1h", fingerprint = (cents, note, path), manager = locks)]
+    async fn pay(locks: &LockManager, cents: i64, note: String, path: &std::path::Path) -> Result<String, LockError> {
+        Ok(note)
+    }
+    let paid = pay(&LockManager::in_memory(), 5, "thanks".into(), "a".as_ref()).await;
+    assert_eq!(paid.unwrap(), "thanks");
+
+    let unreachable = LockManager::connect_lazy("redis://127.0.0.1:1").unwrap();
+    // serde refuses a path that is not UTF-8.
+    let path = <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&[0xff]);
+    let error = pay(&unreachable, 5, "thanks".into(), path.as_ref()).await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LockError::InvalidOption {
+                option: "fingerprint",
+                ..
+            }
+        ),
+        "{error}"
+    );
+}
+
 /// Returns what a second call gets after a first one has returned `value`.
 async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
     locks.forget("value").await.unwrap();

@@ -10,7 +10,7 @@ mod drop_order;
     dead_code,
     let_underscore_drop,
     clippy::let_underscore_future,
-    reason = "it has a `main` of its own, for `cargo xtask expand`"
+    reason = "it is also built as a program of its own"
 )]
 mod every_option;
 #[path = "../../ui/ok/every_queue.rs"]
@@ -18,7 +18,7 @@ mod every_option;
     dead_code,
     let_underscore_drop,
     clippy::too_many_arguments,
-    reason = "it has a `main` of its own, for `cargo xtask expand`"
+    reason = "it is also built as a program of its own"
 )]
 mod every_queue;
 #[path = "../../ui/ok/every_shape.rs"]

@@ -89,17 +89,9 @@ impl<T> Input for Parameter<T> {
     }
 }
 
-pub struct Registered;
-
-impl Registered {
-    pub const fn new(_: &'static Function) -> Registered {
-        Registered
-    }
-}
-
 macro_rules! registered {
     ($($value:tt)*) => {
-        const _: crate::mock_runtime::__private::queue::Registered = $($value)*;
+        const _: &crate::mock_runtime::__private::queue::Function = $($value)*;
     };
 }
 pub(crate) use registered as submit;

@@ -94,6 +94,24 @@ fn all_members_declare_same_rust_version() {
     );
 }
 
+/// `cargo update` would give us the newest version of the range, whichever the application has.
+#[test]
+fn no_requirement_spans_incompatible_versions() {
+    let metadata = metadata();
+    let members = metadata["packages"].as_array().unwrap().iter();
+    let published = members.filter(|package| is_ours(package) && package["publish"].is_null());
+    let dependencies = published.flat_map(|package| package["dependencies"].as_array().unwrap());
+    let needed: Vec<_> = dependencies.filter(|dependency| dependency["kind"].is_null()).collect();
+    assert!(needed.iter().any(|dependency| dependency["name"] == "sqlx"));
+    let wide = needed
+        .iter()
+        .filter(|dependency| !dependency["req"].as_str().unwrap().starts_with(['^', '=']));
+    assert_none(
+        "give another version a feature of its own",
+        wide.map(|dependency| dependency["name"].to_string()),
+    );
+}
+
 #[test]
 fn queue_dependencies_are_absent_without_queue_feature() {
     const QUEUE: [&str; 4] = ["linkme", "serde", "serde_core", "serde_json"];

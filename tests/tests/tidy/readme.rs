@@ -42,6 +42,46 @@ fn markdown_links_point_to_existing_files() {
     assert_none("there is no such file", findings);
 }
 
+/// rustdoc would resolve a link without a definition, and hide a line that starts with `#`.
+#[test]
+fn guide_pages_work_as_markdown() {
+    let mut findings = Vec::new();
+    for page in files("lock-runtime/src/guide", ".md") {
+        let (head, body) = page.text.split_once("\n<!-- rustdoc starts here").expect(&page.path);
+        let definitions: Vec<_> = head
+            .lines()
+            .filter_map(|line| line.split_once(": ").filter(|_| line.starts_with('[')))
+            .collect();
+        for (label, target) in &definitions {
+            let exists = target.contains("://") || root().join("lock-runtime/src/guide").join(target).exists();
+            if !exists || !body.contains(label) {
+                findings.push(format!("{}: {label} is unused, or has no target", page.path));
+            }
+        }
+        for (index, part) in body.split("```").enumerate() {
+            if index % 2 == 1 {
+                let hidden = part
+                    .lines()
+                    .filter(|line| part.starts_with("rust") && line.starts_with("# "));
+                findings.extend(hidden.map(|line| format!("{}: {line}", page.path)));
+                continue;
+            }
+            let is_prose = |(start, _): &(usize, &str)| part[..*start].matches('`').count() % 2 == 0;
+            for (start, _) in part.match_indices('[').filter(is_prose) {
+                let (label, rest) = part[start..].split_at(part[start..].find(']').unwrap() + 1);
+                let is_link = part[..start].ends_with(']') || label.starts_with("[`") && !rest.starts_with(['(', '[']);
+                if is_link
+                    && !definitions.iter().any(|(defined, _)| *defined == label)
+                    && !body.contains(&format!("{label}: h"))
+                {
+                    findings.push(format!("{}: {label} has no definition", page.path));
+                }
+            }
+        }
+    }
+    assert_none("this would be broken outside rustdoc", findings);
+}
+
 #[test]
 fn readme_links_to_every_guide_page() {
     let readme = read("README.md");
@@ -51,7 +91,7 @@ fn readme_links_to_every_guide_page() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// Doctests cannot use sqlx, diesel-async, actix-web or tonic, so `examples/accounts` tests those blocks.
+/// Doctests cannot use a database client, actix-web or tonic, so `examples/accounts` tests those blocks.
 #[test]
 fn ignored_code_blocks_are_copies_from_accounts_example() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
@@ -61,7 +101,14 @@ fn ignored_code_blocks_are_copies_from_accounts_example() {
     let pages = pages.map(|page| page.text).collect::<String>() + &read("README.md");
     let blocks: Vec<_> = pages
         .split("```")
-        .filter_map(|block| block.strip_prefix("rust,ignore"))
+        .filter_map(|block| {
+            let payment = || {
+                block
+                    .strip_prefix("rust,no_run")
+                    .filter(|_| block.contains("sqlx::test"))
+            };
+            block.strip_prefix("rust,ignore").or_else(payment)
+        })
         // A page may omit the code between two items.
         .flat_map(|block| block.split("\n\n"))
         .collect();

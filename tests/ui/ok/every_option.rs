@@ -98,7 +98,7 @@ async fn remembered(day: &str) -> Result<Vec<String>, LockError> {
     Ok(vec![day.to_owned()])
 }
 
-#[distributed_lock(key = "payment:<id>", once = "24h", fingerprint = amount.to_be_bytes(), formerly = "shop::pay")]
+#[distributed_lock(key = "payment:<id>", once = "24h", fingerprint = amount, formerly = "shop::pay")]
 async fn cached_with_a_fingerprint(id: u64, amount: u64) -> Result<u64, LockError> {
     Ok(amount)
 }

@@ -13,7 +13,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS bookings (receipt bigserial, cus
     key = "payment:<customer>:<id>",
     on_conflict = "retry",
     once = "24h",
-    fingerprint = cents.to_be_bytes(),
+    fingerprint = cents,
 )]
 async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;

@@ -16,7 +16,7 @@ async fn job() -> Result<(), LockError> {
 }
 
 /// Returns each kind of error with its HTTP status and its gRPC code.
-async fn errors() -> [(LockError, u16, Code); 8] {
+async fn errors() -> [(LockError, u16, Code); 9] {
     let builder = LockManager::builder().url("memory://").owner("secret").max_jobs(0);
     let locks = builder.connect().await.unwrap();
     let _default = locks.set_default();
@@ -30,6 +30,11 @@ async fn errors() -> [(LockError, u16, Code); 8] {
     once("a").await.unwrap().unwrap();
     [
         (lock("secret").acquire().await.unwrap_err(), 409, Code::Aborted),
+        (
+            lock("secret").permits(3).acquire().await.unwrap_err(),
+            429,
+            Code::ResourceExhausted,
+        ),
         (LockError::unavailable("secret"), 503, Code::Unavailable),
         (job().await.unwrap_err(), 503, Code::Unavailable),
         (
@@ -54,7 +59,7 @@ async fn errors() -> [(LockError, u16, Code); 8] {
 
 #[track_caller]
 fn assert_hides_details(expected: u16, has_retry_after: bool, text: &str) {
-    assert_eq!(has_retry_after, matches!(expected, 409 | 503), "{expected}");
+    assert_eq!(has_retry_after, matches!(expected, 409 | 429 | 503), "{expected}");
     assert!(!text.contains("secret"), "{text}");
 }
 

@@ -441,10 +441,8 @@ impl Lock {
             return None;
         }
         let Some(oldest) = self.stored(now) else {
-            return self.waiting.first().map(|first| StoredLock {
-                value: first.value.text(),
-                ..StoredLock::unknown(Some(first.valid_until.since(now)))
-            });
+            let first = self.waiting.first()?;
+            return Some(StoredLock::new(first.value.text(), Some(first.valid_until.since(now))));
         };
         let sharing = self
             .holders
@@ -476,12 +474,8 @@ impl Lock {
 
     /// Returns the oldest holder and how long the lock stays held, or `None` if it is free.
     fn stored(&self, now: BootInstant) -> Option<StoredLock> {
-        Some(StoredLock {
-            value: self.holders(now).next()?.value.text(),
-            remaining: self.holders(now).map(|holder| holder.expires.since(now)).max(),
-            key_index: 0,
-            tie: None,
-        })
+        let remaining = self.holders(now).map(|holder| holder.expires.since(now)).max();
+        Some(StoredLock::new(self.holders(now).next()?.value.text(), remaining))
     }
 
     fn held(&self, name: &str, now: BootInstant) -> Option<HeldLock> {

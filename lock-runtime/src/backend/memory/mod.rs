@@ -4,7 +4,7 @@
 #[cfg(feature = "queue")]
 mod jobs;
 mod locks;
-mod schedule_store;
+mod schedules;
 mod unix_time;
 
 use std::collections::HashMap;
@@ -16,8 +16,8 @@ use futures_util::stream::{self, BoxStream};
 
 use self::locks::LockTable;
 use crate::backend::{
-    AcquireRequest, Acquired, Admin, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim, HeldLock,
-    Release, Released, Renewals, SubscribeTo, Subscription, renewed_together,
+    AcquireRequest, Acquired, Admin, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
+    ForceRelease, HeldLock, Release, Released, Renewals, SubscribeTo, Subscription, renewed_together,
 };
 use crate::background::clock::Clock;
 use crate::sync::Mutex;
@@ -99,7 +99,10 @@ impl Backend for MemoryBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]
-            jobs: Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace))),
+            jobs: Some(Arc::new(jobs::MemoryJobBackend::new(
+                Arc::clone(&self.store),
+                namespace,
+            ))),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             schedules: Some(Arc::clone(&self) as _),
@@ -161,13 +164,8 @@ impl Admin for MemoryBackend {
         })))
     }
 
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
+        let ForceRelease { name, by, only } = request;
         ready(Ok(self.store.force_release(name, by, only, Clock::for_caller().now())))
     }
 
@@ -177,25 +175,15 @@ impl Admin for MemoryBackend {
 }
 
 #[cfg(feature = "once")]
-impl crate::backend::ResultStore for MemoryBackend {
-    fn store<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a crate::once::record::NewResult,
-        release: Option<crate::backend::AfterRelease>,
-        _ttl: Duration,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+impl crate::backend::ResultBackend for MemoryBackend {
+    fn store<'a>(&'a self, request: crate::backend::StoreResult<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
+        let (claim, result) = (request.claim, request.result);
         let now = Clock::for_caller().now();
         let is_first = self.store.store_result(claim.name(), &result.record, result.ttl, now);
-        if let Some(after) = release {
+        if let Some(after) = request.release {
             self.store.release(claim, Release::new(after), now);
         }
         ready(Ok(is_first))
-    }
-
-    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self.store.forget(name, Clock::for_caller().now())))
     }
 }
 

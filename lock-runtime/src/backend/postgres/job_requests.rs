@@ -7,9 +7,9 @@ use serde_derive::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::json::millis;
-use crate::backend::job_store::{
-    JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY,
-    MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, QueueCounts, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
+use crate::backend::jobs::{
+    JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS,
+    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
@@ -17,14 +17,6 @@ const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
 /// The cap on the offset of a job listing. It is larger than any real offset, but small enough that
 /// `offset + limit` cannot overflow on the server.
 const MAX_OFFSET: u64 = 1 << 62;
-
-const STATES: [(JobState, &str); 5] = [
-    (JobState::Due, "due"),
-    (JobState::Delayed, "delayed"),
-    (JobState::Running, "running"),
-    (JobState::Unsupported, "unsupported"),
-    (JobState::Dead, "dead"),
-];
 
 /// A request with the fields that all job requests share.
 #[derive(Serialize)]
@@ -81,8 +73,11 @@ pub(super) enum Request<'a> {
         id: Uuid,
         token: Uuid,
         notify: bool,
-        #[serde(flatten)]
-        result: Settlement<'a>,
+        result: &'a str,
+        delay_ms: u64,
+        waits_for_lock: bool,
+        cause: &'a str,
+        error: Option<&'a str>,
     },
     MakeDue {
         id: Uuid,
@@ -93,7 +88,7 @@ pub(super) enum Request<'a> {
     },
     Count,
     ListJobs {
-        state: Option<&'static str>,
+        state: &'static str,
         offset: u64,
         limit: u32,
         max_bytes: u32,
@@ -119,7 +114,7 @@ pub(super) enum Request<'a> {
     SweepDead {
         until_ms: u64,
         limit: u32,
-        send_back: bool,
+        must_retry: bool,
     },
 }
 
@@ -164,7 +159,7 @@ impl<'a> Request<'a> {
 
     pub(super) fn list_jobs(state: JobState, offset: u64, limit: u32) -> Self {
         Self::ListJobs {
-            state: STATES.iter().find(|(known, _)| *known == state).map(|(_, name)| *name),
+            state: state.name(),
             offset: offset.min(MAX_OFFSET),
             limit,
             max_bytes: MAX_REPLY_BYTES,
@@ -172,86 +167,10 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A [`JobResult`] as the SQL function `settle` reads it.
-#[derive(Serialize)]
-#[serde(tag = "result", rename_all = "snake_case")]
-pub(super) enum Settlement<'a> {
-    Done,
-    #[serde(rename = "handed back")]
-    HandedBack,
-    Dead {
-        cause: &'a str,
-        error: &'a str,
-    },
-    Unsupported {
-        cause: &'a str,
-        error: &'a str,
-    },
-    Postponed {
-        error: Option<&'a str>,
-        delay_ms: u64,
-        waits_for_lock: bool,
-    },
-    Retry {
-        cause: &'a str,
-        error: &'a str,
-        delay_ms: u64,
-        waits_for_lock: bool,
-    },
-}
-
-impl<'a> From<&'a JobResult> for Settlement<'a> {
-    fn from(result: &'a JobResult) -> Self {
-        match result {
-            JobResult::Done => Self::Done,
-            JobResult::HandedBack => Self::HandedBack,
-            JobResult::Dead { cause, error } => Self::Dead { cause, error },
-            JobResult::Unsupported { cause, error } => Self::Unsupported { cause, error },
-            JobResult::Postponed { delay, for_lock, error } => Self::Postponed {
-                error: error.as_deref(),
-                delay_ms: millis(*delay),
-                waits_for_lock: *for_lock,
-            },
-            JobResult::Retry {
-                delay,
-                for_lock,
-                cause,
-                error,
-            } => Self::Retry {
-                cause,
-                error,
-                delay_ms: millis(*delay),
-                waits_for_lock: *for_lock,
-            },
-        }
-    }
-}
-
-#[derive(Deserialize)]
-pub(super) struct Counts {
-    due: u64,
-    delayed: u64,
-    running: u64,
-    unsupported: u64,
-    dead: u64,
-    oldest_due_ms: Option<u64>,
-    now_us: u64,
-}
-
-impl Counts {
-    pub(super) fn into_counts(self) -> JobCounts {
-        JobCounts {
-            counts: QueueCounts {
-                due: self.due,
-                delayed: self.delayed,
-                running: self.running,
-                unsupported: self.unsupported,
-                dead: self.dead,
-                oldest_due: self.oldest_due_ms.map(Duration::from_millis),
-            },
-            now: self.now_us / 1_000,
-        }
-    }
+/// Reads the reply of `count_jobs`: the jobs in each state, the age of the oldest due job, and the
+/// time.
+pub(super) fn counts((jobs, oldest_due_ms, now): ([u64; 5], Option<u64>, u64)) -> JobCounts {
+    JobCounts::new(jobs, oldest_due_ms.map(Duration::from_millis), now)
 }
 
 #[derive(Deserialize)]
@@ -285,7 +204,7 @@ impl Job {
     pub(super) fn into_record(self) -> Option<JobRecord> {
         Some(JobRecord {
             id: self.id,
-            state: STATES.iter().find(|(_, name)| self.state == *name)?.0,
+            state: JobState::named(&self.state)?,
             group: self.key,
             payload: self.payload,
             stored: self.stored_us / 1_000,

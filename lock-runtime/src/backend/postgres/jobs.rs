@@ -1,4 +1,4 @@
-//! The job store in PostgreSQL. Each operation is a request to a SQL function in `sql/jobs.sql`.
+//! The job backend in PostgreSQL. Each operation is a request to a SQL function in `sql/jobs.sql`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,26 +11,26 @@ use uuid::Uuid;
 
 use super::Database;
 use super::error::unreadable_reply;
-use super::job_requests::{Counts, Envelope, Found, Job, Leased, Request};
+use super::job_requests::{self, Envelope, Found, Job, Leased, Request};
 use super::json::millis;
 use super::statements::Encoded;
 use crate::backend::BackendFuture;
 #[cfg(feature = "__admin")]
-use crate::backend::job_store::GroupPage;
-use crate::backend::job_store::{
-    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
-    LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
+use crate::backend::jobs::GroupPage;
+use crate::backend::jobs::{
+    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState, LeaseJobsRequest,
+    LeasedJobs, NewJob, SettleReply, Settlement,
 };
 
 type Reply<T> = BackendFuture<'static, T>;
 
-pub(super) struct PostgresJobStore {
+pub(super) struct PostgresJobBackend {
     database: Arc<Database>,
     namespace: String,
     channel: String,
 }
 
-impl PostgresJobStore {
+impl PostgresJobBackend {
     pub(super) fn new(database: &Arc<Database>, namespace: &str) -> Self {
         Self {
             database: Arc::clone(database),
@@ -74,7 +74,7 @@ pub(crate) fn enqueue_request<'a>(namespace: &'a str, job: &'a NewJob) -> impl S
     }
 }
 
-impl JobStore for PostgresJobStore {
+impl JobBackend for PostgresJobBackend {
     fn channel(&self) -> &str {
         &self.channel
     }
@@ -83,7 +83,7 @@ impl JobStore for PostgresJobStore {
         format!("job {id}")
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> Reply<EnqueueReply> {
+    fn enqueue(&self, job: &NewJob, timeout: Duration) -> Reply<EnqueueReply> {
         read(self.change(Request::enqueue(job), timeout), |reply| match reply {
             Value::Null => Some(EnqueueReply::Stored),
             Value::String(id) => id.parse().ok().map(EnqueueReply::Coalesced),
@@ -98,11 +98,11 @@ impl JobStore for PostgresJobStore {
         Box::pin(self.database.locks.request(request, timeout))
     }
 
-    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {
+    fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {
         read(self.change(Request::lease(request), timeout), Leased::into_jobs)
     }
 
-    fn extend<'a>(&'a self, leases: &'a [(Uuid, Uuid)], lease: Duration, timeout: Duration) -> Reply<Vec<bool>> {
+    fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> Reply<Vec<bool>> {
         let request = Request::Extend {
             tokens: leases.iter().map(|(_, token)| *token).collect(),
             lease_ms: millis(lease),
@@ -121,19 +121,17 @@ impl JobStore for PostgresJobStore {
         Box::pin(reply.map_ok(|[is_started]: [bool; 1]| is_started))
     }
 
-    fn settle<'a>(
-        &'a self,
-        id: Uuid,
-        token: Uuid,
-        result: &'a JobResult,
-        notify: bool,
-        timeout: Duration,
-    ) -> Reply<SettleReply> {
+    fn settle(&self, run: &Settlement, timeout: Duration) -> Reply<SettleReply> {
+        let (result, delay, waits_for_lock, cause, error) = run.result.parts();
         let request = Request::Settle {
-            id,
-            token,
-            notify,
-            result: result.into(),
+            id: run.id,
+            token: run.token,
+            notify: run.notify,
+            result,
+            delay_ms: millis(delay),
+            waits_for_lock,
+            cause,
+            error,
         };
         read(self.change(request, timeout), |reply: String| match &*reply {
             "settled" => Some(SettleReply::Settled),
@@ -153,7 +151,7 @@ impl JobStore for PostgresJobStore {
     }
 
     fn count(&self, timeout: Duration) -> Reply<JobCounts> {
-        Box::pin(self.query(Request::Count, timeout).map_ok(Counts::into_counts))
+        Box::pin(self.query(Request::Count, timeout).map_ok(job_requests::counts))
     }
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> Reply<Vec<JobRecord>> {
@@ -203,7 +201,7 @@ impl JobStore for PostgresJobStore {
         let request = Request::SweepDead {
             until_ms: until,
             limit,
-            send_back: action == DeadJobAction::Retry,
+            must_retry: action == DeadJobAction::Retry,
         };
         self.change(request, timeout)
     }
@@ -215,7 +213,7 @@ mod tests {
 
     use super::*;
     use crate::backend::cleanup::Server;
-    use crate::backend::job_store::tests::{StoreFixture, conformance};
+    use crate::backend::jobs::tests::{StoreFixture, conformance};
     use crate::backend::postgres::PostgresBackend;
     use crate::backend::settings::BackendSettings;
     use crate::background::runtime::BackgroundRuntime;

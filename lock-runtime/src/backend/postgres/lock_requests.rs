@@ -280,26 +280,17 @@ struct Tie {
 
 impl From<Lock> for HeldLock {
     fn from(lock: Lock) -> Self {
-        let waiting = lock
-            .waiting
-            .into_iter()
-            .map(|(value, calls)| WaitingProcess { value, calls });
+        let mut stored = StoredLock::new(lock.value, Some(Duration::from_millis(lock.remaining_ms)));
+        stored.tie = lock.tie.map(|tie| {
+            let (pid, value, overdue) = (tie.pid, tie.value, Duration::from_millis(tie.overdue_ms));
+            Box::new(OpenTie { pid, value, overdue })
+        });
+        let process = |(value, calls)| WaitingProcess { value, calls };
         Self {
             name: lock.name,
-            lock: StoredLock {
-                value: lock.value,
-                remaining: Some(Duration::from_millis(lock.remaining_ms)),
-                key_index: 0,
-                tie: lock.tie.map(|tie| {
-                    Box::new(OpenTie {
-                        pid: tie.pid,
-                        value: tie.value,
-                        overdue: Duration::from_millis(tie.overdue_ms),
-                    })
-                }),
-            },
+            lock: stored,
             holders: lock.holders,
-            waiting: waiting.collect(),
+            waiting: lock.waiting.into_iter().map(process).collect(),
         }
     }
 }

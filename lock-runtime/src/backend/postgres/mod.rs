@@ -15,8 +15,6 @@ pub(crate) mod lock_requests;
 mod parameters;
 mod password_file;
 pub(crate) mod schema;
-#[cfg(feature = "sqlx")]
-pub(crate) mod sqlx_pool;
 mod ssl_mode;
 mod statements;
 mod subscriptions;
@@ -42,16 +40,15 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
-    BoxFuture, Capabilities, Claim, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released, Renewals,
-    Renewed, ResultStore, ScheduleStore, SubscribeTo, Subscription, admit, invalid, renewed_together,
-    retry_transient_if, runtime_ended,
+    BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released,
+    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecord, admit, invalid,
+    renewed_together, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
 use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
-use crate::once::record::NewResult;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.
@@ -188,7 +185,8 @@ impl PostgresBackend {
         // Allow at least the URL's `connect_timeout`, plus one second to check or install the
         // schema.
         let patience = self.database.connector.first_timeout();
-        let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
+        let timeout = timeout.max(patience + Duration::from_secs(1));
+        let deadline = self.deadline(timeout)?;
         let retries = deadline.within(timeout * 3 / 4);
         // Retry a rejected login if there is a `credentials` function, because it may return a new
         // password. Without such a function, the error is final.
@@ -327,7 +325,7 @@ impl Backend for PostgresBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]
-            jobs: Some(Arc::new(jobs::PostgresJobStore::new(&self.database, namespace))),
+            jobs: Some(Arc::new(jobs::PostgresJobBackend::new(&self.database, namespace))),
             results: Some(Arc::clone(&self) as _),
             releases: self.database.releases.clone(),
             schedules: Some(Arc::clone(&self) as _),
@@ -434,17 +432,11 @@ impl Admin for PostgresBackend {
         Some(Box::new(self.clone()))
     }
 
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         let request = Request::ForceRelease {
-            names: [name],
-            by,
-            only,
+            names: [request.name],
+            by: request.by,
+            only: request.only,
             namespace: &self.namespace,
         };
         self.send_with_retries(request, timeout)
@@ -457,21 +449,14 @@ impl Admin for PostgresBackend {
     }
 }
 
-impl ResultStore for PostgresBackend {
-    fn store<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a NewResult,
-        release: Option<AfterRelease>,
-        _ttl: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        let mut request = Release::new(claim, release, &self.namespace);
-        request.result = Some(StoreResult {
-            result: &result.record,
-            result_ms: json::millis(result.ttl),
+impl ResultBackend for PostgresBackend {
+    fn store<'a>(&'a self, request: backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let mut release = Release::new(request.claim, request.release, &self.namespace);
+        release.result = Some(StoreResult {
+            result: &request.result.record,
+            result_ms: json::millis(request.result.ttl),
         });
-        self.send(Request::ReleaseWithResult(request), timeout)
+        self.send(Request::ReleaseWithResult(release), timeout)
     }
 
     #[cfg(feature = "__admin")]
@@ -484,30 +469,13 @@ impl ResultStore for PostgresBackend {
         let remaining = self.send_with_retries(Request::ResultRemaining { key }, timeout);
         Box::pin(remaining.map_ok(|ms: Option<u64>| ms.map(Duration::from_millis)))
     }
-
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = ("result", [name]);
-        self.send_with_retries(Request::Forget { kind, names }, timeout)
-    }
 }
 
-impl ScheduleStore for PostgresBackend {
-    fn read<'a>(
-        &'a self,
-        name: &'a str,
-        kind: RecordKind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, (u64, Option<Record>)> {
-        let reply = self.send(
-            Request::ReadRecord {
-                name,
-                kind: kind.name(),
-            },
-            timeout,
-        );
-        Box::pin(
-            reply.map_ok(|(now_ms, record): (u64, Option<String>)| (now_ms, record.as_deref().and_then(Record::parse))),
-        )
+impl ScheduleBackend for PostgresBackend {
+    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
+        let kind = kind.name();
+        let parse = |(now_ms, record): (u64, Option<String>)| (now_ms, record.as_deref().and_then(Record::parse));
+        Box::pin(self.send(Request::ReadRecord { name, kind }, timeout).map_ok(parse))
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
@@ -521,8 +489,8 @@ impl ScheduleStore for PostgresBackend {
         Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
     }
 
-    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = (kind.name(), [name]);
+    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let (kind, names) = (kind.map_or("result", RecordKind::name), [name]);
         self.send_with_retries(Request::Forget { kind, names }, timeout)
     }
 }

@@ -119,10 +119,6 @@ struct WaiterSubscription {
 }
 
 impl Subscription for WaiterSubscription {
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        self.messages.ready()
-    }
-
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         self.messages.notified()
     }
@@ -163,10 +159,6 @@ impl PollingSubscription {
 impl Subscription for PollingSubscription {
     /// Resolves immediately, even if the `LISTEN` connection is not open yet. No change is missed,
     /// because all subscribers are woken when that connection opens.
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         Box::pin(async move {
             match (self.interval(), self.background.get()) {

@@ -14,8 +14,8 @@ use super::client::script::ScriptCall;
 use super::scripts::INSPECT;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
-    Admin, AfterRelease, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT,
-    retry_transient,
+    Admin, AfterRelease, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease,
+    REPLY_TIMEOUT, retry_transient,
 };
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, is_shared, token_of};
@@ -62,13 +62,8 @@ impl Admin for RedisBackend {
         Some(Box::new(self.clone()))
     }
 
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let ForceRelease { name, by, only } = request;
         Box::pin(async move {
             // Read the value first and release only that lease, so that a retried request cannot
             // release the next holder's lease.

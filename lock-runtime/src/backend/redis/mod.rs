@@ -28,8 +28,8 @@ mod release;
 mod renew;
 mod reply;
 #[cfg(feature = "once")]
-mod result_store;
-mod schedule_store;
+mod results;
+mod schedules;
 mod scripts;
 mod server_check;
 mod subscriptions;
@@ -256,7 +256,7 @@ impl Backend for RedisBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]
-            jobs: Some(Arc::new(jobs::RedisJobStore::new(
+            jobs: Some(Arc::new(jobs::RedisJobBackend::new(
                 Arc::clone(&self.0.topology),
                 self.0.background.clone(),
                 namespace,

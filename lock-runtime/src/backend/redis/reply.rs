@@ -171,12 +171,7 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
 /// Builds a `StoredLock` from a lock's value and PTTL. Invalid UTF-8, which another Redis client
 /// may have stored, is replaced.
 pub(super) fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
-    StoredLock {
-        value: String::from_utf8_lossy(without_mark(value)).into_owned(),
-        remaining: remaining(pttl),
-        key_index: 0,
-        tie: None,
-    }
+    StoredLock::new(String::from_utf8_lossy(without_mark(value)), remaining(pttl))
 }
 
 /// Returns the lock's value from `reply`, without the waiter suffix [`MARK`]. The bytes are not

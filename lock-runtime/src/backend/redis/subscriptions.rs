@@ -45,7 +45,7 @@ pub(super) struct Subscriptions {
 struct Channels {
     by_name: BTreeMap<String, Channel>,
     /// The claims that wait for a message on `granted_channel`, by owner token.
-    claims: HashMap<Uuid, Arc<Inbox>>,
+    claims: HashMap<Uuid, Arc<Notifier>>,
     has_task: bool,
 }
 
@@ -56,36 +56,6 @@ struct Channel {
     topic: Arc<Notifier>,
     is_confirmed: bool,
     subscribers: usize,
-}
-
-/// Holds a claim's latest notification until the waiter reads it.
-#[derive(Default)]
-struct Inbox {
-    notification: Mutex<Option<Notification>>,
-    arrived: Notify,
-}
-
-impl Inbox {
-    fn put(&self, new: Notification) {
-        let mut notification = self.notification.lock();
-        // A grant must not be overwritten.
-        if matches!(new, Notification::Granted { .. }) || notification.is_none() {
-            *notification = Some(new);
-        }
-        drop(notification);
-        self.arrived.notify_one();
-    }
-
-    /// Waits for a notification. Cancel safe.
-    async fn take(&self) -> Notification {
-        loop {
-            let notification = self.notification.lock().take();
-            match notification {
-                Some(notification) => return notification,
-                None => self.arrived.notified().await,
-            }
-        }
-    }
 }
 
 impl Subscriptions {
@@ -101,11 +71,12 @@ impl Subscriptions {
     }
 
     pub(super) fn subscribe_claim(self: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
-        let (token, inbox) = (claim.value.token, Arc::<Inbox>::default());
+        let (token, inbox) = (claim.value.token, Arc::<Notifier>::default());
         self.channels.lock().claims.insert(token, Arc::clone(&inbox));
         ClaimSubscription {
             channel: self.subscribe(self.granted_channel.clone()),
             token,
+            messages: inbox.subscribe(),
             inbox,
         }
     }
@@ -141,7 +112,7 @@ impl Subscriptions {
         if name == self.granted_channel {
             let claimed = |token| self.channels.lock().claims.get(&token).cloned();
             match grant_message(message).and_then(|(token, new)| Some((claimed(token)?, new))) {
-                Some((inbox, new)) => inbox.put(new),
+                Some((inbox, new)) => inbox.send(new),
                 // Ignore the grant, because its call no longer waits. The lock does not leak: that
                 // call releases its claim when it stops waiting, which also frees a lock that was
                 // just granted to it.
@@ -373,7 +344,8 @@ impl Drop for ChannelSubscription {
 pub(super) struct ClaimSubscription {
     channel: ChannelSubscription,
     token: Uuid,
-    inbox: Arc<Inbox>,
+    inbox: Arc<Notifier>,
+    messages: NotifierSubscription,
 }
 
 impl Subscription for ClaimSubscription {
@@ -385,7 +357,7 @@ impl Subscription for ClaimSubscription {
         Box::pin(async {
             tokio::select! {
                 biased;
-                notification = self.inbox.take() => notification,
+                notification = self.messages.notified() => notification,
                 notification = self.channel.notified() => notification,
             }
         })

@@ -1,6 +1,7 @@
 //! Runs one leased job: decodes its payload, runs its function, and stores the result.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,27 +17,26 @@ use super::super::registry::Functions;
 use super::super::telemetry;
 use super::WorkerState;
 use super::lock_watches::LockWatches;
-use crate::backend::job_store::{
-    JobResult, LeasedJob, MAX_RETRY_DELAY, MAX_UNSUPPORTED_TIME, SettleReply, retry_delay,
-};
-use crate::error::{LockError, LostReason, storable};
+use crate::backend::jobs::{JobResult, LeasedJob, MAX_RETRY_DELAY, MAX_UNSUPPORTED_TIME, SettleReply, retry_delay};
+use crate::error::{LockError, LostReason, panic_message, storable};
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 
 /// A job that waits for its lock starts early when the worker sees that the lock is free. If
 /// another caller takes the lock first, the worker waits a random time in this range before it
 /// watches the lock again.
-const RETRY_DELAY_MS: (u64, u64) = (20, 100);
+const RETRY_DELAY_MS: Range<u64> = 20..100;
 /// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
 /// worker has died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
+const NO_MESSAGE: &str = "the job panicked without a message";
 const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an earlier run; a \
     worker runs only one such job at a time";
 
-pub(super) struct WorkerContext {
-    pub(super) manager: LockManager,
+pub(crate) struct WorkerContext {
+    pub(crate) manager: LockManager,
     pub(super) functions: Functions,
-    pub(super) state: WorkerState,
+    pub(in crate::jobs) state: WorkerState,
     pub(super) watches: Arc<LockWatches>,
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
@@ -69,21 +69,21 @@ impl WorkerContext {
 /// job is returned to the queue.
 pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: LeasedJob) {
     let Ok(_alone) = job.is_suspect.then(|| context.suspect.try_lock()).transpose() else {
-        let after = AfterRun::settled(JobResult::Postponed {
+        let result = JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             for_lock: false,
             error: Some(SUSPECT_ERROR.to_owned()),
-        });
-        return finish(&context, &lease, &job, None, after).await;
+        };
+        return finish(&context, &lease, &job, None, result).await;
     };
     let payload = match Payload::decode(&job.payload) {
         Ok(payload) => payload,
         Err(undecodable) => {
-            let after = match undecodable {
-                Undecodable::Newer(reason) => AfterRun::unsupported(FailureReason::Unreadable, &reason),
-                Undecodable::Broken(reason) => AfterRun::dead(FailureReason::Unreadable, &reason),
+            let result = match undecodable {
+                Undecodable::Newer(reason) => JobResult::unsupported(FailureReason::Unreadable, &reason),
+                Undecodable::Broken(reason) => JobResult::dead(FailureReason::Unreadable, &reason),
             };
-            return finish(&context, &lease, &job, None, after).await;
+            return finish(&context, &lease, &job, None, result).await;
         }
     };
     let run = telemetry::run_span(&context.manager, &payload, &job);
@@ -95,22 +95,20 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
                 payload.function
             );
             context.report_unsupported(&payload.function, &reason);
-            let after = AfterRun::unsupported(FailureReason::UnknownFunction, &reason);
-            return finish(&context, &lease, &job, Some(&run), after).await;
+            let result = JobResult::unsupported(FailureReason::UnknownFunction, &reason);
+            return finish(&context, &lease, &job, Some(&run), result).await;
         };
-        let job_run = JobRun::new(
-            context.manager.clone(),
-            function,
-            payload.arguments,
-            context.state.clone(),
-            lease,
-        );
+        let job_run = JobRun::new(&context, function, payload.arguments, lease);
         let running = AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind();
-        let after = match running.await {
-            Ok(()) => AfterRun::of(job_run.take_report(), &context, &payload.function, &job),
-            Err(panic) => AfterRun::again(FailureReason::Panicked, &job, &telemetry::panic_text(&*panic)),
+        let result = match running.await {
+            Ok(()) => JobResult::of(job_run.take_report(), &context, &payload.function, &job),
+            Err(panic) => JobResult::again(
+                FailureReason::Panicked,
+                &job,
+                panic_message(&*panic).unwrap_or(NO_MESSAGE),
+            ),
         };
-        finish(&context, job_run.lease(), &job, Some(&run), after).await;
+        finish(&context, job_run.lease(), &job, Some(&run), result).await;
     };
     work.instrument(run.clone()).await;
 }
@@ -119,32 +117,18 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
 /// It is short, so that the job starts soon after the outage ends.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
-struct AfterRun {
-    result: JobResult,
-    /// How long the worker waits before it starts to watch for the release of the job's lock.
-    /// `None` if the job is not waiting for a release.
-    watch_after: Option<Duration>,
-}
-
-impl AfterRun {
+impl JobResult {
     fn dead(cause: FailureReason, error: &str) -> Self {
-        Self::settled(JobResult::Dead {
+        Self::Dead {
             cause: cause.name().to_owned(),
             error: storable(error),
-        })
+        }
     }
 
     fn unsupported(cause: FailureReason, error: &str) -> Self {
-        Self::settled(JobResult::Unsupported {
+        Self::Unsupported {
             cause: cause.name().to_owned(),
             error: storable(error),
-        })
-    }
-
-    fn settled(result: JobResult) -> Self {
-        Self {
-            result,
-            watch_after: None,
         }
     }
 
@@ -163,30 +147,26 @@ impl AfterRun {
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
         }
-        Self {
-            result: JobResult::Postponed {
-                delay: with_jitter(delay),
-                for_lock,
-                error: (!for_lock).then(|| storable(&error.to_string())),
-            },
-            watch_after: for_lock.then_some(Duration::ZERO),
+        Self::Postponed {
+            delay: with_jitter(delay),
+            for_lock,
+            error: (!for_lock).then(|| storable(&error.to_string())),
         }
     }
 
     /// Schedules a retry of the job. If this was its last attempt, the job becomes a dead letter
     /// with `cause` instead.
     fn again(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
-        Self::settled(JobResult::Retry {
+        Self::Retry {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
-            for_lock: false,
             cause: cause.name().to_owned(),
             error: storable(error),
-        })
+        }
     }
 
     fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, job: &LeasedJob) -> Self {
         match report {
-            Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
+            Some(RunReport::Ended(Ok(()))) => Self::Done,
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
             // The run could not deserialize the arguments, but `supports` now can. Count a failed
             // attempt instead of reporting the job as unsupported. Otherwise this worker would find
@@ -200,14 +180,14 @@ impl AfterRun {
             }
             // The job lease expired before the body started, so another worker may have the job by
             // now. Report `Postponed`, so that this run does not count as an attempt.
-            Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
+            Some(RunReport::Superseded) => Self::Postponed {
                 delay: job.delay,
                 for_lock: true,
                 error: Some("the worker's job lease (`job_ttl`) expired before the body started".to_owned()),
-            }),
+            },
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is not a failure of the job.
-            Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
+            Some(RunReport::Lost(LostReason::Shutdown)) => Self::HandedBack,
             Some(RunReport::Lost(reason)) => Self::again(
                 FailureReason::Exhausted,
                 job,
@@ -223,14 +203,11 @@ impl AfterRun {
             | LockError::Lost {
                 reason: LostReason::Shutdown,
                 ..
-            } => Self::settled(JobResult::HandedBack),
+            } => Self::HandedBack,
             // The job was started ahead of its scheduled time because its lock was free, but
             // another caller took the lock first. Return the job to the queue with its schedule
             // unchanged.
-            LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
-                result: JobResult::HandedBack,
-                watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
-            },
+            LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self::HandedBack,
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
             // Postpone the job until it is `MAX_UNSUPPORTED_TIME` old: a worker with another
             // version or configuration may accept the option.
@@ -245,13 +222,19 @@ fn with_jitter(delay: Duration) -> Duration {
     delay.mul_f64(1.0 + fastrand::f64())
 }
 
-async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, after: AfterRun) {
-    match lease.settle(after.result.clone()).await {
+async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, result: JobResult) {
+    match lease.settle(result.clone()).await {
         Ok(reply) => {
-            telemetry::run_settled(run, job, &after.result, reply, &context.manager.0.context);
-            if let (SettleReply::Settled, Some(delay)) = (reply, after.watch_after) {
-                context.watches.watch(job.id, &job.group, delay);
-            }
+            telemetry::run_settled(run, job, &result, reply, &context.manager.0.context);
+            // A job that only waits for its lock starts early when that lock is released.
+            let delay_ms = match (reply, &result) {
+                (SettleReply::Settled, JobResult::Postponed { error: None, .. }) => 0,
+                (SettleReply::Settled, JobResult::HandedBack) if !job.early.is_zero() => fastrand::u64(RETRY_DELAY_MS),
+                _ => return,
+            };
+            context
+                .watches
+                .watch(job.id, &job.group, Duration::from_millis(delay_ms));
         }
         Err(failure) => telemetry::not_settled(&context.manager.0.context, job, &failure.reason),
     }

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::super::store_client::JobStoreClient;
-use crate::backend::job_store::{FindReply, JobState};
+use super::super::client::JobClient;
+use crate::backend::jobs::{FindReply, JobState};
 use crate::backend::{BackendErrorKind, BackendResult, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
@@ -26,7 +26,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A worker's tasks that wait for lock releases. Each lock has at most one task, for the first job
 /// that waits for it.
 pub(super) struct LockWatches {
-    client: JobStoreClient,
+    client: JobClient,
     /// Cancelled when the worker stops. That ends all tasks.
     stopped: CancellationToken,
     /// The ids of the jobs whose lock is being watched by one of the tasks.
@@ -34,7 +34,7 @@ pub(super) struct LockWatches {
 }
 
 impl LockWatches {
-    pub(super) fn new(client: JobStoreClient, stopped: CancellationToken) -> Arc<Self> {
+    pub(super) fn new(client: JobClient, stopped: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             client,
             stopped,
@@ -98,7 +98,7 @@ impl Drop for WatchedLock {
 
 /// Waits until the lock `name` is free, and then lets workers start the job `id` ahead of its
 /// scheduled time. Returns early if the job is no longer waiting.
-async fn make_due_when_free(client: &JobStoreClient, id: Uuid, name: &str) -> BackendResult<()> {
+async fn make_due_when_free(client: &JobClient, id: Uuid, name: &str) -> BackendResult<()> {
     let mut subscription = client.context.backend.subscribe(SubscribeTo::Release(name));
     loop {
         // Subscribe before reading the holder, so that a release right after the read is not
@@ -126,7 +126,7 @@ async fn make_due_when_free(client: &JobStoreClient, id: Uuid, name: &str) -> Ba
 
 /// Returns false if the job no longer waits, for example because it was cancelled or another worker
 /// ran it.
-async fn is_waiting(client: &JobStoreClient, id: Uuid) -> BackendResult<bool> {
+async fn is_waiting(client: &JobClient, id: Uuid) -> BackendResult<bool> {
     let found = client.request(move |store, timeout| store.find(id, timeout)).await?;
     Ok(matches!(found, FindReply::Job(record) if matches!(record.state, JobState::Due | JobState::Delayed)))
 }

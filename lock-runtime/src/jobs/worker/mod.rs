@@ -1,6 +1,6 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
-mod execute;
+pub(super) mod execute;
 mod lock_watches;
 mod poll;
 
@@ -9,8 +9,8 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
+use super::client::JobClient;
 use super::registry::Functions;
-use super::store_client::JobStoreClient;
 use super::telemetry;
 use super::worker_state::WorkerState;
 use crate::error::LockError;
@@ -219,7 +219,7 @@ impl Worker {
         functions
             .missing_states(&self.state)
             .for_each(|missing| telemetry::state_missing(&missing));
-        let client = JobStoreClient::new(&self.manager, None)?;
+        let client = JobClient::new(&self.manager, None)?;
         let counts = report_counts(self.manager.clone());
         tokio::select! {
             biased;

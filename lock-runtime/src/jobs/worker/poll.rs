@@ -13,16 +13,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::super::client::{CALLER_TIMEOUT, JobClient};
 use super::super::job_lease::{JobLease, JobLeases};
 use super::super::registry::Functions;
-use super::super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use super::super::telemetry;
 use super::Worker;
 use super::execute::{WorkerContext, run_job};
 use super::lock_watches::{LockWatches, MAX_WATCHED_LOCKS};
-use crate::backend::job_store::{
-    LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
-};
+use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
@@ -48,7 +46,7 @@ const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobStoreClient, stop: F) {
+pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobClient, stop: F) {
     let manager = Arc::clone(&client.context);
     let mut subscription = manager.backend.subscribe(SubscribeTo::Jobs(client.store.channel()));
     let (leases, _heartbeat) = JobLeases::new(client.clone(), worker.lease);
@@ -366,10 +364,7 @@ async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> Backe
     let owner = Arc::clone(leases);
     let reply = leases.client.request_with(
         CALLER_TIMEOUT,
-        move |store, timeout| {
-            let request = request.clone();
-            Box::pin(async move { store.lease(&request, timeout).await })
-        },
+        move |store, timeout| store.lease(&request, timeout),
         move |mut reply: LeasedJobs| {
             let jobs = std::mem::take(&mut reply.leased);
             let leased = jobs.into_iter().map(|job| (JobLease::new(&owner, &job), job)).collect();

@@ -321,7 +321,7 @@ impl LeaseInner {
     }
 
     /// Records that the only transaction of a tie has committed.
-    #[cfg(feature = "sqlx")]
+    #[cfg(feature = "__sqlx")]
     pub(crate) fn end_tie(&self) {
         self.progress.lock().ties -= 1;
     }
@@ -331,7 +331,7 @@ impl LeaseInner {
     }
 
     /// Returns the lease's commits, to register one.
-    #[cfg(feature = "sqlx")]
+    #[cfg(feature = "__sqlx")]
     pub(crate) fn commits_or_init(&self) -> &Commits {
         &self.signals().commits
     }

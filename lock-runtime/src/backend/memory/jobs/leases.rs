@@ -6,7 +6,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::table::{JobPhase, JobTable};
-use crate::backend::job_store::{
+use crate::backend::jobs::{
     FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
@@ -117,7 +117,6 @@ impl JobTable {
                 job.expired = job.started;
                 let result = JobResult::Retry {
                     delay: retry_delay(job.delay, job.attempts_made),
-                    for_lock: false,
                     cause,
                     error,
                 };
@@ -216,15 +215,10 @@ impl JobTable {
             return SettleReply::NotLeased;
         };
         match result {
-            JobResult::Retry {
-                delay,
-                for_lock,
-                cause,
-                error,
-            } => {
+            JobResult::Retry { delay, cause, error } => {
                 job.attempts_made += 1;
                 job.error = Some(error.clone());
-                job.for_lock = *for_lock;
+                job.for_lock = false;
                 job.due = now.saturating_add(millis(*delay));
                 if job.attempts_made >= job.max_attempts.max(min_attempts) {
                     self.dead_letter(id, cause.clone(), now);
@@ -258,7 +252,7 @@ impl JobTable {
         }
         let due = job.due;
         job.phase = JobPhase::Waiting { head: None };
-        self.delayed.insert((due, id));
+        self.waiting.insert((due, id));
         self.make_head(id, due);
         SettleReply::Settled
     }

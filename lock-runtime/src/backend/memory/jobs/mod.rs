@@ -1,4 +1,4 @@
-//! The in-process job store.
+//! The in-process job backend.
 //!
 //! The jobs are stored in the `LockTable`. The table of a `memory://name` URL is kept as long as a
 //! manager uses it or it contains jobs.
@@ -16,9 +16,9 @@ use uuid::Uuid;
 
 use self::table::JobTable;
 use crate::backend::BackendFuture;
-use crate::backend::job_store::{
-    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
-    LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
+use crate::backend::jobs::{
+    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState, LeaseJobsRequest,
+    LeasedJobs, NewJob, SettleReply, Settlement,
 };
 use crate::backend::memory::locks::LockTable;
 use crate::backend::memory::ready;
@@ -28,7 +28,7 @@ use crate::duration::millis;
 use crate::key::RESERVED_PREFIX;
 use crate::sync::Mutex;
 
-pub(super) struct MemoryJobStore {
+pub(super) struct MemoryJobBackend {
     locks: Arc<LockTable>,
     jobs: Arc<NamespaceJobs>,
     channel: String,
@@ -54,7 +54,7 @@ impl NamespaceJobs {
     }
 }
 
-impl MemoryJobStore {
+impl MemoryJobBackend {
     pub(super) fn new(store: Arc<LockTable>, namespace: &str) -> Self {
         Self {
             jobs: store.jobs(namespace),
@@ -83,12 +83,12 @@ impl MemoryJobStore {
     }
 }
 
-impl JobStore for MemoryJobStore {
+impl JobBackend for MemoryJobBackend {
     fn channel(&self) -> &str {
         &self.channel
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
+    fn enqueue(&self, job: &NewJob, _timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
         self.step(|table, now| table.enqueue(job, now))
     }
 
@@ -96,16 +96,11 @@ impl JobStore for MemoryJobStore {
         self.step(|table, _| table.groups.get(group).is_some_and(|jobs| !jobs.is_empty()))
     }
 
-    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, _timeout: Duration) -> BackendFuture<'a, LeasedJobs> {
+    fn lease(&self, request: &LeaseJobsRequest, _timeout: Duration) -> BackendFuture<'_, LeasedJobs> {
         self.step(|table, now| table.lease(request, now))
     }
 
-    fn extend<'a>(
-        &'a self,
-        leases: &'a [(Uuid, Uuid)],
-        lease: Duration,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, Vec<bool>> {
+    fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, _timeout: Duration) -> BackendFuture<'_, Vec<bool>> {
         self.step(|table, now| {
             let until = now.saturating_add(millis(lease));
             let extended = leases.iter().map(|(id, token)| table.extend(*id, *token, until));
@@ -117,17 +112,10 @@ impl JobStore for MemoryJobStore {
         self.step(|table, now| table.start(id, token, now.saturating_add(millis(lease))))
     }
 
-    fn settle<'a>(
-        &'a self,
-        id: Uuid,
-        token: Uuid,
-        result: &'a JobResult,
-        notify: bool,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, SettleReply> {
+    fn settle(&self, run: &Settlement, _timeout: Duration) -> BackendFuture<'_, SettleReply> {
         self.step(|table, now| {
-            let settled = table.settle(id, token, result, now);
-            table.notifications.jobs_changed &= notify;
+            let settled = table.settle(run.id, run.token, &run.result, now);
+            table.notifications.jobs_changed &= run.notify;
             settled
         })
     }

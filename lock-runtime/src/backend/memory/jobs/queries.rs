@@ -1,44 +1,39 @@
 //! The operations that read jobs: count, list, find.
 
+use std::collections::btree_set::Range;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::table::{JobPhase, JobTable, Order};
-use crate::backend::job_store::{FindReply, JobCounts, JobRecord, JobState, QueueCounts};
+use super::table::{JobPhase, JobTable};
+use crate::backend::jobs::{FindReply, JobCounts, JobRecord, JobState};
 
 impl JobTable {
-    pub(super) fn count(&mut self, now: u64) -> JobCounts {
-        self.update_due(now);
-        let count = |len: usize| u64::try_from(len).unwrap_or(u64::MAX);
-        let oldest_due = self.due.first().map(|(due, _)| now.saturating_sub(*due));
-        let counts = QueueCounts {
-            due: count(self.due.len()),
-            delayed: count(self.delayed.len()),
-            running: count(self.running.len()),
-            unsupported: count(self.unsupported.len()),
-            dead: count(self.dead.len()),
-            oldest_due: oldest_due.map(Duration::from_millis),
-        };
-        JobCounts { counts, now }
+    pub(super) fn count(&self, now: u64) -> JobCounts {
+        let due = self.waiting.range(..=(now, Uuid::max())).count();
+        let jobs = [
+            due,
+            self.waiting.len() - due,
+            self.running.len(),
+            self.unsupported.len(),
+            self.dead.len(),
+        ];
+        let oldest_due = self.waiting.first().and_then(|(due, _)| now.checked_sub(*due));
+        JobCounts::new(
+            jobs.map(|count| count as u64),
+            oldest_due.map(Duration::from_millis),
+            now,
+        )
     }
 
-    fn update_due(&mut self, now: u64) {
-        while let Some(place) = self.delayed.first().filter(|(due, _)| *due <= now).copied() {
-            self.delayed.remove(&place);
-            self.due.insert(place);
-        }
-    }
-
-    pub(super) fn list(&mut self, state: JobState, offset: u64, limit: u32, now: u64) -> Vec<JobRecord> {
-        self.update_due(now);
+    pub(super) fn list(&self, state: JobState, offset: u64, limit: u32, now: u64) -> Vec<JobRecord> {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let in_order = |order: &Order| order.iter().skip(offset).take(limit).map(|(_, id)| *id).collect();
+        let in_order = |jobs: Range<'_, (u64, Uuid)>| jobs.skip(offset).take(limit).map(|(_, id)| *id).collect();
         let ids: Vec<Uuid> = match state {
-            JobState::Due => in_order(&self.due),
-            JobState::Delayed => in_order(&self.delayed),
-            JobState::Running => in_order(&self.running),
+            JobState::Due => in_order(self.waiting.range(..=(now, Uuid::max()))),
+            JobState::Delayed => in_order(self.waiting.range((now + 1, Uuid::nil())..)),
+            JobState::Running => in_order(self.running.range(..)),
             JobState::Unsupported => self.unsupported.values().skip(offset).take(limit).copied().collect(),
             JobState::Dead => self.dead.values().rev().skip(offset).take(limit).copied().collect(),
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::backend::job_store::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
+use crate::backend::jobs::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
 use crate::duration::millis;
 
 #[derive(Default)]
@@ -24,11 +24,8 @@ pub(super) struct JobTable {
     /// The unfinished jobs for each lock key, in enqueue order. The jobs of one key are called a
     /// group.
     pub(super) groups: HashMap<String, BTreeMap<u64, Uuid>>,
-    /// The waiting jobs whose scheduled time has come. Jobs move here from `delayed` only when they
-    /// are counted or listed.
-    pub(super) due: Order,
-    /// The waiting jobs not in `due`.
-    pub(super) delayed: Order,
+    /// The waiting jobs, sorted by when they are due.
+    pub(super) waiting: Order,
     /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
     pub(super) running: Order,
@@ -118,8 +115,7 @@ impl JobTable {
         {
             return EnqueueReply::Coalesced(*last);
         }
-        let alive = self.due.len() + self.delayed.len() + self.running.len() + self.unsupported.len();
-        let alive = u64::try_from(alive).unwrap_or(u64::MAX);
+        let alive = (self.jobs.len() - self.dead.len()) as u64;
         if alive >= new.limit {
             return EnqueueReply::Full(alive);
         }
@@ -152,7 +148,7 @@ impl JobTable {
         group.insert(job.sequence, id);
         let is_first = group.len() == 1;
         let due = job.due;
-        self.delayed.insert((due, id));
+        self.waiting.insert((due, id));
         self.jobs.insert(id, job);
         if is_first {
             self.make_head(id, due);
@@ -178,8 +174,7 @@ impl JobTable {
         };
         match job.phase {
             JobPhase::Waiting { head } => {
-                self.due.remove(&(job.due, id));
-                self.delayed.remove(&(job.due, id));
+                self.waiting.remove(&(job.due, id));
                 if let Some(from) = head {
                     self.heads.remove(&(from, id));
                 }
@@ -218,10 +213,9 @@ impl JobTable {
             // although `make_head` below lets a worker lease the job at once. A job that is leased
             // before it is due counts as early, so the worker tries the lock only once instead of
             // waiting for it.
-            self.due.remove(&(job.due, next));
-            self.delayed.remove(&(job.due, next));
+            self.waiting.remove(&(job.due, next));
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
-            self.delayed.insert((job.due, next));
+            self.waiting.insert((job.due, next));
         }
         let from = if job.for_lock { now } else { job.due };
         self.make_head(next, from);

@@ -1,10 +1,10 @@
-//! Runs the job store conformance tests in memory, and tests how long a named store lives.
+//! Runs the job backend conformance tests in memory, and tests how long a named store lives.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::job_store::tests::job_store;
-use crate::backend::job_store::tests::{StoreFixture, call, conformance};
+use crate::backend::jobs::tests::jobs;
+use crate::backend::jobs::tests::{StoreFixture, call, conformance};
 use crate::backend::memory::MemoryBackend;
 use crate::backend::memory::locks::LockTable;
 
@@ -28,7 +28,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
     let call = call("k");
     let store = {
         let user = Arc::new(named());
-        let calls = job_store(user.clone(), "shop:");
+        let calls = jobs(user.clone(), "shop:");
         calls.enqueue(&call, TIMEOUT).await.unwrap();
         Arc::downgrade(&user.store)
     };
@@ -39,7 +39,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
             Arc::as_ptr(&user.store),
             std::sync::Weak::<LockTable>::as_ptr(&store)
         ));
-        let calls = job_store(user.clone(), "shop:");
+        let calls = jobs(user.clone(), "shop:");
         assert_eq!(calls.count(TIMEOUT).await.unwrap().counts.due, 1);
         calls.cancel(call.id, TIMEOUT).await.unwrap();
     }

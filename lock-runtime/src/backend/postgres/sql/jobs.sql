@@ -312,7 +312,7 @@ BEGIN
   CASE result
   WHEN 'done' THEN has_ready := end_job(j, 'done');
   WHEN 'dead', 'exhausted' THEN has_ready := end_job(j, 'dead');
-  WHEN 'handed back' THEN PERFORM reschedule(j, j.due_at);
+  WHEN 'handed_back' THEN PERFORM reschedule(j, j.due_at);
   WHEN 'retry', 'postponed' THEN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
@@ -370,11 +370,10 @@ BEGIN
       delayed := greatest(delayed, waiting - due);
     END IF;
   END IF;
-  RETURN jsonb_build_object('now_us', epoch_us(clock), 'due', due, 'delayed', delayed,
-    'running', running, 'unsupported', unsupported,
-    'dead', count_state(queue, 'dead'), 'oldest_due_ms', to_ms(clock - (
+  RETURN jsonb_build_array(ARRAY[due, delayed, running, unsupported, count_state(queue, 'dead')],
+    to_ms(clock - (
       SELECT state_at FROM job WHERE namespace = queue AND state = 'waiting' AND state_at <= clock
-      ORDER BY state_at LIMIT 1)));
+      ORDER BY state_at LIMIT 1)), epoch_us(clock) / 1000);
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz)
@@ -508,7 +507,7 @@ BEGIN
       ORDER BY state_at LIMIT (request->'limit')::bigint
     LOOP
       EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
-      IF (request->'send_back')::boolean THEN
+      IF (request->'must_retry')::boolean THEN
         PERFORM retry(j.id, clock);
       ELSE
         PERFORM end_job(j, 'cancelled');

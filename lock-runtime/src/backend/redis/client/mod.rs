@@ -1,5 +1,6 @@
 //! A Redis client: connections, pipelines, Sentinel, Cluster and replicas. It knows nothing of
-//! locks.
+//! leases or waiters. But a batch can set a lock's key and draw its fencing token (`batch`),
+//! because the acquires of one pipeline share that command.
 //!
 //! The `redis` crate (1.8.1) is used only for the protocol. Its high-level clients are unsuitable:
 //! they count cluster redirects and lost replies against the same retry limit, do not reconnect

@@ -1,6 +1,6 @@
--- Returns {state, time, record, payload} for the job whose JSON record is `text`. `time` is when
--- the job is due, when its lease expires, when it died, or when it became unsupported, depending on
--- `state`.
+-- Returns {id, state, time, record, payload} for the job whose JSON record is `text`. `time` is
+-- when the job is due, when its lease expires, when it died, or when it became unsupported,
+-- depending on `state`.
 local function describe(id, text)
   local record = cjson.decode(text)
   local state, at = 'delayed', record.due
@@ -13,6 +13,6 @@ local function describe(id, text)
   elseif record.due <= now then
     state = 'due'
   end
-  return {state, at, text, redis.call('HGET', PAYLOADS, id) or ''}
+  return {id, state, at, text, redis.call('HGET', PAYLOADS, id) or ''}
 end
 

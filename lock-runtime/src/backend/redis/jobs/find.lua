@@ -1,4 +1,4 @@
--- Looks up the job with the id ARGV[1]. Returns {state, time, record, payload} if the job is still
+-- Looks up the job with the id ARGV[1]. Returns the result of `describe` if the job is still
 -- stored. Otherwise returns 1 (done), 2 (cancelled) or 0 (unknown id).
 local id = ARGV[1]
 local text = redis.call('HGET', JOBS, id)

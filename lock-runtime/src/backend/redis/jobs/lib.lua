@@ -1,6 +1,6 @@
--- The prelude of every job store script: keys, clock and common functions. Jobs that need the same
--- lock form a group. A job is unsupported if a worker lacks its function or cannot deserialize its
--- arguments.
+-- The prelude of every job backend script: keys, clock and common functions. Jobs that need the
+-- same lock form a group. A job is unsupported if a worker lacks its function or cannot deserialize
+-- its arguments.
 --
 -- KEYS, all in one slot:
 -- - `jobs` (hash): id -> JSON record with these fields:

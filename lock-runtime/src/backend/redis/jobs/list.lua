@@ -1,4 +1,4 @@
--- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each
+-- Lists jobs. ARGV: state, offset, limit. Returns the result of `describe` for each
 -- job. Selects by rank, so a large offset is not slow.
 local state, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local key, from, to = PENDING, offset, offset + limit - 1
@@ -22,18 +22,12 @@ local page = {}
 if to < from then
   return page
 end
-local found = redis.call('ZRANGE', key, from, to, 'WITHSCORES')
+local found = redis.call('ZRANGE', key, from, to)
 local bytes = 0
-for i = 1, #found, 2 do
-  local at = is_backwards and #found - i or i
-  local id = found[at]
-  local payload = redis.call('HGET', PAYLOADS, id) or ''
-  local when = tonumber(found[at + 1])
-  if state == 'unsupported' then
-    when = when / 1000
-  end
-  page[#page + 1] = {id, when, redis.call('HGET', JOBS, id), payload}
-  bytes = bytes + #payload
+for i = 1, #found do
+  local id = found[is_backwards and #found + 1 - i or i]
+  page[i] = describe(id, redis.call('HGET', JOBS, id))
+  bytes = bytes + #page[i][5]
   if bytes >= MAX_REPLY_BYTES then
     break
   end

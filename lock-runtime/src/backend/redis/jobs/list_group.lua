@@ -5,8 +5,8 @@
 -- returns {count, cursor}, where the cursor is the id of the job that it has reached. The caller
 -- passes both to the next call, which continues from there.
 --
--- Once the walk reaches the first job, the script returns {count, jobs}. Each job is {id, the
--- result of `describe`}.
+-- Once the walk reaches the first job, the script returns {count, jobs}. Each job is the result of
+-- `describe`.
 local group, limit, id, count = ARGV[1], tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
 local MAX_WALKED = 2000
 
@@ -32,8 +32,8 @@ end
 local jobs, bytes = {}, 0
 while id and #jobs < limit and bytes < MAX_REPLY_BYTES do
   local job = describe(id, redis.call('HGET', JOBS, id))
-  jobs[#jobs + 1] = {id, job}
-  bytes = bytes + #job[4]
+  jobs[#jobs + 1] = job
+  bytes = bytes + #job[5]
   id = redis.call('HGET', NEXTS, id)
 end
 return {count, jobs}

@@ -1,4 +1,4 @@
-//! The job store on Redis.
+//! The job backend on Redis.
 //!
 //! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a
 //! hash tag, so they are on one cluster node. All times come from the server's clock.
@@ -22,11 +22,11 @@ use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
 };
 #[cfg(feature = "__admin")]
-use crate::backend::job_store::GroupPage;
-use crate::backend::job_store::{
-    Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
-    JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob,
-    SettleReply, UNSUPPORTED_ERROR,
+use crate::backend::jobs::GroupPage;
+use crate::backend::jobs::{
+    Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState,
+    LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob,
+    SettleReply, Settlement, UNSUPPORTED_ERROR,
 };
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
@@ -61,7 +61,7 @@ const MAX_LISTED: u32 = 1_000;
 const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
 
-pub(super) struct RedisJobStore {
+pub(super) struct RedisJobBackend {
     servers: Arc<Topology>,
     background: RuntimeRef,
     keys: [String; KEYS.len()],
@@ -76,7 +76,7 @@ pub(super) struct RedisJobStore {
     repair_failure: Arc<Mutex<Option<BackendError>>>,
 }
 
-impl RedisJobStore {
+impl RedisJobBackend {
     pub(super) fn new(servers: Arc<Topology>, background: RuntimeRef, namespace: &str) -> Self {
         // Braces in the namespace would end the hash tag too early.
         let tag = namespace.replace('%', "%25").replace('{', "%7B").replace('}', "%7D");
@@ -131,12 +131,12 @@ fn lease_millis(lease: Duration) -> u64 {
     millis(lease).max(1)
 }
 
-impl JobStore for RedisJobStore {
+impl JobBackend for RedisJobBackend {
     fn channel(&self) -> &str {
         &self.channel
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
+    fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
         let fields = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(fields).arg(limits);
@@ -164,7 +164,7 @@ impl JobStore for RedisJobStore {
         })
     }
 
-    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs> {
+    fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> BackendFuture<'_, LeasedJobs> {
         let (upcoming, which) = match request.upcoming {
             LookAhead::Nothing => (0, "soonest"),
             LookAhead::Soonest(most) => (most, "soonest"),
@@ -184,15 +184,11 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("lease", script, timeout, reply::leased_jobs))
     }
 
-    fn extend<'a>(
-        &'a self,
-        leases: &'a [(Uuid, Uuid)],
-        lease: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Vec<bool>> {
+    fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> BackendFuture<'_, Vec<bool>> {
         let claims = leases.iter().map(|(id, token)| (id.to_string(), token.to_string()));
         let script = self.call(&EXTEND).arg(lease_millis(lease)).args(claims);
-        Box::pin(self.request("extend", script, timeout, |reply| reply::extended(reply, leases.len())))
+        let count = leases.len();
+        Box::pin(self.request("extend", script, timeout, move |reply| reply::extended(reply, count)))
     }
 
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
@@ -201,31 +197,11 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("start", script, timeout, reply::flag))
     }
 
-    fn settle<'a>(
-        &'a self,
-        id: Uuid,
-        token: Uuid,
-        result: &'a JobResult,
-        notify: bool,
-        timeout: Duration,
-    ) -> BackendFuture<'a, SettleReply> {
-        let job = (id.to_string(), token.to_string());
-        let script = self.call(&SETTLE).arg(job).arg(u8::from(notify));
-        let script = match result {
-            JobResult::Done => script.arg("done"),
-            JobResult::Dead { cause, error } => script.arg("dead").arg(cause).arg(error),
-            JobResult::Retry {
-                delay,
-                for_lock,
-                cause,
-                error,
-            } => script.arg(("retry", millis(*delay), u8::from(*for_lock), error, cause)),
-            JobResult::Postponed { delay, for_lock, error } => script
-                .arg(("postponed", millis(*delay), u8::from(*for_lock)))
-                .args(error.iter()),
-            JobResult::Unsupported { cause, error } => script.arg("unsupported").arg(cause).arg(error),
-            JobResult::HandedBack => script.arg("handed_back"),
-        };
+    fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply> {
+        let (result, delay, for_lock, cause, error) = run.result.parts();
+        let job = (run.id.to_string(), run.token.to_string(), u8::from(run.notify));
+        let details = (result, millis(delay), u8::from(for_lock), cause);
+        let script = self.call(&SETTLE).arg(job).arg(details).args(error.iter());
         Box::pin(self.request("settle", script, timeout, reply::settled))
     }
 
@@ -251,8 +227,8 @@ impl JobStore for RedisJobStore {
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
-        let script = self.call(&LIST).arg(reply::state_name(state)).arg(range);
-        Box::pin(self.request("list", script, timeout, move |reply| reply::listed(reply, state)))
+        let script = self.call(&LIST).arg(state.name()).arg(range);
+        Box::pin(self.request("list", script, timeout, reply::listed))
     }
 
     #[cfg(feature = "__admin")]
@@ -271,7 +247,7 @@ impl JobStore for RedisJobStore {
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
         let script = self.call(&FIND).arg(id.to_string());
-        Box::pin(self.request("find", script, timeout, move |reply| reply::found(reply, id)))
+        Box::pin(self.request("find", script, timeout, reply::found))
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {

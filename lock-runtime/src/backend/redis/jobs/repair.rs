@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use super::RedisJobStore;
+use super::RedisJobBackend;
 use super::reply::repair_status;
 use super::scripts::REPAIR;
 use crate::backend::redis::client::script::ScriptCall;
@@ -32,7 +32,7 @@ pub(super) enum RepairStatus {
     Busy,
 }
 
-impl RedisJobStore {
+impl RedisJobBackend {
     /// Starts the queue repair if needed, and waits for it. The repair continues even if the caller
     /// times out. `Ok` means that the caller should retry its operation. Cancel safe.
     pub(super) async fn wait_for_repair(&self, deadline: &Deadline) -> BackendResult<()> {

@@ -9,10 +9,10 @@ use uuid::Uuid;
 
 use super::repair::RepairStatus;
 #[cfg(feature = "__admin")]
-use crate::backend::job_store::GroupPage;
-use crate::backend::job_store::{
-    Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
-    SettleReply, UnsupportedJob, UpcomingJob,
+use crate::backend::jobs::GroupPage;
+use crate::backend::jobs::{
+    Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, SettleReply,
+    UnsupportedJob, UpcomingJob,
 };
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
@@ -93,44 +93,27 @@ pub(super) fn extended(reply: &Value, count: usize) -> Option<Vec<bool>> {
 }
 
 pub(super) fn settled(reply: &Value) -> Option<SettleReply> {
-    match reply {
-        Value::Int(0) => Some(SettleReply::NotLeased),
-        Value::Int(1) => Some(SettleReply::Settled),
-        Value::Int(2) => Some(SettleReply::Exhausted),
-        _ => None,
-    }
+    code(
+        reply,
+        [SettleReply::NotLeased, SettleReply::Settled, SettleReply::Exhausted],
+    )
 }
 
 pub(super) fn counts(reply: &Value) -> Option<JobCounts> {
-    let [due, delayed, running, unsupported, dead, oldest, now] = array(reply)? else {
+    let [jobs @ .., oldest, now] = array(reply)? else {
         return None;
     };
-    let counts = QueueCounts {
-        due: number(due)?,
-        delayed: number(delayed)?,
-        running: number(running)?,
-        unsupported: number(unsupported)?,
-        dead: number(dead)?,
-        oldest_due: duration_or_none(oldest)?,
-    };
-    let now = number(now)?;
-    Some(JobCounts { counts, now })
+    let jobs = jobs.iter().map(number).collect::<Option<Vec<_>>>()?.try_into().ok()?;
+    Some(JobCounts::new(jobs, duration_or_none(oldest)?, number(now)?))
 }
 
-pub(super) fn listed(reply: &Value, state: JobState) -> Option<Vec<JobRecord>> {
-    list(reply, |reply| match array(reply)? {
-        [id, at, text, payload] => record(uuid(id)?, state, at, text, payload),
-        _ => None,
-    })
+pub(super) fn listed(reply: &Value) -> Option<Vec<JobRecord>> {
+    list(reply, record)
 }
 
-pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
-    match reply {
-        Value::Int(0) => Some(FindReply::Nothing),
-        Value::Int(1) => Some(FindReply::Done),
-        Value::Int(2) => Some(FindReply::Cancelled),
-        _ => Some(FindReply::Job(Box::new(described(reply, id)?))),
-    }
+pub(super) fn found(reply: &Value) -> Option<FindReply> {
+    let job = || Some(FindReply::Job(Box::new(record(reply)?)));
+    code(reply, [FindReply::Nothing, FindReply::Done, FindReply::Cancelled]).or_else(job)
 }
 
 /// Parses the reply of `list_group.lua`. `Continue((cursor, count))` means: call the script again
@@ -144,35 +127,24 @@ pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64
     if let Some(cursor) = text(rest) {
         return Some(ControlFlow::Continue((cursor, count)));
     }
-    let jobs = list(rest, |job| match array(job)? {
-        [id, job] => described(job, uuid(id)?),
-        _ => None,
-    })?;
+    let jobs = listed(rest)?;
     Some(ControlFlow::Break(GroupPage { jobs, count }))
 }
 
-fn described(reply: &Value, id: Uuid) -> Option<JobRecord> {
-    let [state, at, text, payload] = array(reply)? else {
-        return None;
-    };
-    record(id, self::state(&self::text(state)?)?, at, text, payload)
-}
-
 pub(super) fn cancelled(reply: &Value) -> Option<Cancellation> {
-    match reply {
-        Value::Int(0) => Some(Cancellation::NotFound),
-        Value::Int(1) => Some(Cancellation::Cancelled),
-        Value::Int(2) => Some(Cancellation::Running),
-        _ => None,
-    }
+    code(
+        reply,
+        [Cancellation::NotFound, Cancellation::Cancelled, Cancellation::Running],
+    )
 }
 
 pub(super) fn flag(reply: &Value) -> Option<bool> {
-    match reply {
-        Value::Int(0) => Some(false),
-        Value::Int(1) => Some(true),
-        _ => None,
-    }
+    code(reply, [false, true])
+}
+
+/// Returns the meaning whose index is `reply`.
+fn code<T, const N: usize>(reply: &Value, meanings: [T; N]) -> Option<T> {
+    meanings.into_iter().nth(number(reply)?.try_into().ok()?)
 }
 
 pub(super) fn number(reply: &Value) -> Option<u64> {
@@ -182,29 +154,17 @@ pub(super) fn number(reply: &Value) -> Option<u64> {
     }
 }
 
-pub(super) fn state_name(state: JobState) -> &'static str {
-    match state {
-        JobState::Due => "due",
-        JobState::Delayed => "delayed",
-        JobState::Running => "running",
-        JobState::Unsupported => "unsupported",
-        JobState::Dead => "dead",
-    }
-}
-
-fn state(name: &str) -> Option<JobState> {
-    use JobState::{Dead, Delayed, Due, Running, Unsupported};
-    let states = [Due, Delayed, Running, Unsupported, Dead];
-    states.into_iter().find(|state| state_name(*state) == name)
-}
-
-fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
+/// Parses the reply of the Lua function `describe`.
+fn record(reply: &Value) -> Option<JobRecord> {
+    let [id, state, at, record, payload] = array(reply)? else {
+        return None;
+    };
     let record: serde_json::Value = serde_json::from_slice(bytes(record)?).ok()?;
     let text = |name: &str| record[name].as_str().map(str::to_owned);
     let count = |name: &str| record[name].as_u64().and_then(|count| u32::try_from(count).ok());
     Some(JobRecord {
-        id,
-        state,
+        id: uuid(id)?,
+        state: JobState::named(&self::text(state)?)?,
         group: text("group")?,
         payload: self::text(payload)?,
         stored: record["stored"].as_u64()?,
@@ -279,7 +239,7 @@ mod tests {
             assert_eq!(extended(&reply, 1), None, "{reply:?}");
             assert_eq!(settled(&reply), None, "{reply:?}");
             assert_eq!(counts(&reply), None, "{reply:?}");
-            assert_eq!(found(&reply, Uuid::nil()), None, "{reply:?}");
+            assert_eq!(found(&reply), None, "{reply:?}");
             assert_eq!(cancelled(&reply), None, "{reply:?}");
             assert_eq!(flag(&reply), None, "{reply:?}");
         }

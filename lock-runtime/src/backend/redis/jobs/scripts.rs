@@ -1,4 +1,4 @@
-//! The scripts of the job store. Each is prefixed with `lib.lua` and `repair.lua`.
+//! The scripts of the job backend. Each is prefixed with `lib.lua` and `repair.lua`.
 
 use crate::backend::redis::client::script::LuaScript;
 
@@ -23,7 +23,7 @@ pub(super) static START: LuaScript = script!("start.lua");
 pub(super) static SETTLE: LuaScript = script!("settle.lua");
 pub(super) static MAKE_DUE: LuaScript = script!("make_due.lua");
 pub(super) static COUNT: LuaScript = script!("count.lua");
-pub(super) static LIST: LuaScript = script!("list.lua");
+pub(super) static LIST: LuaScript = script!("describe.lua", "list.lua");
 #[cfg(feature = "__admin")]
 pub(super) static LIST_GROUP: LuaScript = script!("describe.lua", "list_group.lua");
 pub(super) static FIND: LuaScript = script!("describe.lua", "find.lua");

@@ -1,10 +1,8 @@
--- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then,
--- depending on the result:
---   'dead', 'unsupported'  cause, error
---   'postponed'            delay, 1 if the job waits for its lock, error (optional)
---   'retry'                as for 'postponed', then the cause to record if no attempt is left
+-- Records a job's result. ARGV: id, token, 1 to notify the workers, result, delay, 1 if the job
+-- waits for its lock, the cause of a death or of an unsupported job, error (optional).
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[1], ARGV[2], ARGV[3] == '1', ARGV[4]
+local cause, error = ARGV[7], ARGV[8]
 local record = read(id)
 
 if result == 'done' then
@@ -43,10 +41,10 @@ if result == 'done' then
   has_due = finish(id, record, 'd:', record.token == token and 'done' or 'ended')
 elseif result == 'dead' then
   record.tried = record.tried + 1
-  has_due = dead_letter(id, record, ARGV[5], ARGV[6], 'dead')
+  has_due = dead_letter(id, record, cause, error, 'dead')
 elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
-  record.unsupported, record.error = ARGV[5], ARGV[6]
+  record.unsupported, record.error = cause, error
   write(id, record)
   -- Each worker has a cursor into the list of unsupported jobs. Put this job after all jobs and
   -- cursors, even if the clock was set back, so that no worker skips it.
@@ -65,12 +63,12 @@ else
   local is_attempt = result == 'retry'
   record.tried = record.tried + (is_attempt and 1 or 0)
   if is_attempt and record.tried >= record.attempts then
-    has_due = dead_letter(id, record, ARGV[8], ARGV[7], 'exhausted')
+    has_due = dead_letter(id, record, cause, error, 'exhausted')
     reply = 2
   else
     end_lease(id, record, result)
     record.due, record.for_lock = now + tonumber(ARGV[5]), tonumber(ARGV[6])
-    record.error = ARGV[7] or (record.tried > 0 or record.stalls) and record.error or nil
+    record.error = error or (record.tried > 0 or record.stalls) and record.error or nil
     wait(id, record, true)
     has_due = true
   end

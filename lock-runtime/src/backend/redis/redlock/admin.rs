@@ -15,7 +15,7 @@ use super::{no_majority, quorum};
 use crate::backend::redis::admin::new_names;
 #[cfg(feature = "__admin")]
 use crate::backend::redis::namespaces;
-use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim};
+use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease};
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
 #[cfg(feature = "__admin")]
@@ -54,16 +54,10 @@ impl Admin for RedlockBackend {
         Some(Box::new(Self(Arc::clone(&self.0))))
     }
 
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let members = self.0.members.iter();
-            let replies = join_all(members.map(|member| member.force_release(name, by, only, timeout))).await;
+            let replies = join_all(members.map(|member| member.force_release(request, timeout))).await;
             quorum::any_deleted(replies, self.0.quorum())
         })
     }

@@ -108,12 +108,8 @@ impl VoteCount {
         } else if answered < self.quorum {
             VoteResult::Undecided
         } else if self.most_rival_votes() >= self.quorum {
-            VoteResult::Held(self.rival_votes().map(|(holder, _)| StoredLock {
-                value: String::from_utf8_lossy(holder).into_owned(),
-                remaining: self.time_until_majority_free(),
-                key_index: 0,
-                tie: None,
-            }))
+            let lock = |(holder, _)| StoredLock::new(String::from_utf8_lossy(holder), self.time_until_majority_free());
+            VoteResult::Held(self.rival_votes().map(lock))
         } else {
             VoteResult::Split
         }

@@ -130,11 +130,13 @@ async fn forced_release_grants_lock_to_first_waiter() {
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
     next.join_queue().await;
-    assert!(
-        crate::backend::Admin::force_release(&holder.backend, NAME, "an operator", None, TIMEOUT)
-            .await
-            .unwrap()
-    );
+    let request = crate::backend::ForceRelease {
+        name: NAME,
+        by: "an operator",
+        only: None,
+    };
+    let released = crate::backend::Admin::force_release(&holder.backend, request, TIMEOUT);
+    assert!(released.await.unwrap());
     next.granted().await;
     assert!(next.holds(&server));
 }

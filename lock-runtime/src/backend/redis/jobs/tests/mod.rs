@@ -1,4 +1,4 @@
-//! The job store conformance tests, and Redis-specific tests.
+//! The job backend conformance tests, and Redis-specific tests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,8 +7,9 @@ use ::url::Url;
 
 use super::*;
 use crate::backend::cleanup::Server as _;
-use crate::backend::job_store::tests::job_store;
-use crate::backend::job_store::tests::{StoreFixture, conformance};
+use crate::backend::jobs::JobResult;
+use crate::backend::jobs::tests::jobs;
+use crate::backend::jobs::tests::{StoreFixture, conformance};
 use crate::backend::redis::client::hash_slot::slot;
 use crate::backend::redis::jobs::repair::RepairStatus;
 use crate::backend::redis::jobs::scripts::REPAIR;
@@ -63,19 +64,18 @@ fn request(tokens: &[Uuid]) -> LeaseJobsRequest {
 fn again(delay: Duration) -> JobResult {
     JobResult::Retry {
         delay,
-        for_lock: true,
         cause: "exhausted".to_owned(),
         error: "not yet".to_owned(),
     }
 }
 
-fn calls() -> (Arc<dyn JobStore>, Server) {
+fn calls() -> (Arc<dyn JobBackend>, Server) {
     let server = Server::start();
-    (job_store(Arc::new(backend(&server.url())), "shop:"), server)
+    (jobs(Arc::new(backend(&server.url())), "shop:"), server)
 }
 
 /// Returns the job's id and lease token.
-async fn enqueue_and_lease(store: &dyn JobStore, group: &str) -> (Uuid, Uuid) {
+async fn enqueue_and_lease(store: &dyn JobBackend, group: &str) -> (Uuid, Uuid) {
     let new = call(group);
     store.enqueue(&new, TIMEOUT).await.unwrap();
     let token = Uuid::new_v4();
@@ -84,8 +84,21 @@ async fn enqueue_and_lease(store: &dyn JobStore, group: &str) -> (Uuid, Uuid) {
     (new.id, token)
 }
 
-async fn settle(store: &dyn JobStore, (id, token): (Uuid, Uuid), result: &JobResult) -> SettleReply {
-    store.settle(id, token, result, true, TIMEOUT).await.unwrap()
+async fn settle(store: &dyn JobBackend, (id, token): (Uuid, Uuid), result: &JobResult) -> SettleReply {
+    store
+        .settle(&settlement(id, token, result.clone()), TIMEOUT)
+        .await
+        .unwrap()
+}
+
+fn settlement(id: Uuid, token: Uuid, result: JobResult) -> Settlement {
+    let notify = true;
+    Settlement {
+        id,
+        token,
+        result,
+        notify,
+    }
 }
 
 #[tokio::test]
@@ -137,13 +150,13 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
 async fn all_keys_of_queue_share_one_slot() {
     let backend = backend("redis://127.0.0.1:1");
     for namespace in ["", "lock:", "{shop}:", "}", "%7B", "a}b{c}", "ä"] {
-        let calls = RedisJobStore::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
+        let calls = RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
         let slots: BTreeSet<u16> = calls.keys.iter().map(|key| slot(key)).collect();
         assert_eq!(slots.len(), 1, "{namespace:?}: {:?}", calls.keys);
     }
     // Different namespaces can be on different nodes.
     let slot_of = |namespace| {
-        slot(&RedisJobStore::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel)
+        slot(&RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel)
     };
     assert_ne!(slot_of("lock:"), slot_of("shop:"));
 }
@@ -278,7 +291,7 @@ async fn reply_is_capped_near_eight_megabytes() {
     assert_eq!(leases.leased.len(), 4);
 }
 
-/// The commands that the job store needs in addition to those for locks.
+/// The commands that the job backend needs in addition to those for locks.
 const COMMANDS: [&str; 10] = [
     "HDEL",
     "HGET",
@@ -313,7 +326,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
         .collect();
     rules.extend(commands.iter().map(String::as_str));
     let _: String = server.run(&rules);
-    let store = job_store(
+    let store = jobs(
         Arc::new(backend(&format!("{}?user=locker&pass=secret", server.url()))),
         "shop:",
     );
@@ -338,10 +351,17 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     let token = Uuid::new_v4();
     store.lease(&request(&[token]), TIMEOUT).await?;
     store.extend(&[(new.id, token)], LONG, TIMEOUT).await?;
-    store.settle(new.id, token, &again(LONG), true, TIMEOUT).await?;
+    let waiting = JobResult::Postponed {
+        delay: LONG,
+        for_lock: true,
+        error: None,
+    };
+    store.settle(&settlement(new.id, token, waiting), TIMEOUT).await?;
     store.make_due(new.id, TIMEOUT).await?;
     store.lease(&request(&[Uuid::nil()]), TIMEOUT).await?;
-    store.settle(new.id, Uuid::nil(), &again(LONG), true, TIMEOUT).await?;
+    store
+        .settle(&settlement(new.id, Uuid::nil(), again(LONG)), TIMEOUT)
+        .await?;
     for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
         store.list(state, 0, 10, TIMEOUT).await?;
     }
@@ -364,7 +384,7 @@ async fn documented_permissions_are_necessary_and_sufficient() {
 }
 
 /// Enqueues more jobs, in two groups, than one repair step can handle. Returns their ids.
-async fn many_jobs(store: &dyn JobStore) -> Vec<Uuid> {
+async fn many_jobs(store: &dyn JobBackend) -> Vec<Uuid> {
     let jobs: Vec<_> = (0..1_200)
         .map(|n| NewJob {
             limit: 10_000,
@@ -401,7 +421,7 @@ fn queue_key(name: &str) -> String {
 }
 
 /// Leases and completes all jobs. Returns their ids, with the group `long` first.
-async fn drain(store: &dyn JobStore) -> Vec<Uuid> {
+async fn drain(store: &dyn JobBackend) -> Vec<Uuid> {
     let mut ran = Vec::new();
     loop {
         let leased = store.lease(&request(&[Uuid::new_v4()]), TIMEOUT).await.unwrap().leased;
@@ -507,7 +527,7 @@ async fn repair_task_does_not_keep_manager_runtime_alive() {
     let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
     second.releases().start(&background);
-    let store = job_store(Arc::new(second), "shop:");
+    let store = jobs(Arc::new(second), "shop:");
     // Keep the repair running forever: each added entry changes the queue's size, which restarts
     // the repair.
     let repair_until = async |is_over: &dyn Fn() -> bool| {

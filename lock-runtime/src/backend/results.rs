@@ -5,21 +5,20 @@ use std::time::Duration;
 use super::{AfterRelease, BackendFuture, Claim};
 use crate::once::record::NewResult;
 
-pub(crate) trait ResultStore: Send + Sync {
-    /// Caches the result of a call, even if the claim no longer holds the lock, and releases the
-    /// lock if `release` is `Some`. The first result wins: returns false if a different one is
-    /// cached already.
-    ///
-    /// `ttl` is the lease's ttl, as for [`Backend::release`](super::Backend::release). The result's
-    /// own lifetime is `result.ttl`.
-    fn store<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a NewResult,
-        release: Option<AfterRelease>,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool>;
+/// A request to cache the result of a call, even if its claim no longer holds the lock.
+#[derive(Clone, Copy)]
+pub(crate) struct StoreResult<'a> {
+    pub(crate) claim: &'a Claim,
+    pub(crate) result: &'a NewResult,
+    /// If this is set, the lock is released, too.
+    pub(crate) release: Option<AfterRelease>,
+    /// The lease's ttl, as for [`Backend::release`](super::Backend::release).
+    pub(crate) ttl: Duration,
+}
+
+pub(crate) trait ResultBackend: Send + Sync {
+    /// Caches a result. The first one wins: returns false if a different one is cached already.
+    fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool>;
 
     /// Returns the cached result for the lock `name`. Only the CLI needs this method, because an
     /// acquire returns the result.
@@ -34,7 +33,4 @@ pub(crate) trait ResultStore: Send + Sync {
     fn remaining<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
         Box::pin(std::future::ready(Ok(None)))
     }
-
-    /// Deletes the cached result for the lock `name`. Returns true if there was one.
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 }

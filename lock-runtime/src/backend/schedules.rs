@@ -4,24 +4,22 @@ use std::time::Duration;
 
 use super::BackendFuture;
 
+/// The server's time, and a record.
+pub(crate) type TimedRecord = (u64, Option<Record>);
+
 /// Keeps one record of each kind for a periodic job, under the name of the job's lock. Times are
 /// milliseconds since 1970, by the server's clock.
-pub(crate) trait ScheduleStore: Send + Sync {
-    /// Returns the server's time and the record.
-    fn read<'a>(
-        &'a self,
-        name: &'a str,
-        kind: RecordKind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, (u64, Option<Record>)>;
+pub(crate) trait ScheduleBackend: Send + Sync {
+    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord>;
 
     /// Replaces the record, unless the stored record has a larger number. A late or repeated write
     /// is therefore harmless.
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()>;
 
-    /// Deletes the record. Returns true if there was one.
+    /// Deletes the record of this kind, or the cached result of `once` if `kind` is `None`. Returns
+    /// true if there was one.
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool>;
+    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool>;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -4,15 +4,10 @@ use std::time::Duration;
 
 use super::scripts::{READ_RECORD, WRITE_RECORD};
 use super::{RedisBackend, reply};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleStore};
+use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, TimedRecord};
 
-impl ScheduleStore for RedisBackend {
-    fn read<'a>(
-        &'a self,
-        name: &'a str,
-        kind: RecordKind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, (u64, Option<Record>)> {
+impl ScheduleBackend for RedisBackend {
+    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         Box::pin(async move {
             let script = READ_RECORD.keys(1).arg(self.names().record(kind, name));
             let deadline = self.deadline(timeout)?;
@@ -30,9 +25,10 @@ impl ScheduleStore for RedisBackend {
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
+    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let delete = super::client::batch::command(("DEL", self.names().record(kind, name)));
+            let key = kind.map_or_else(|| self.names().result(name), |kind| self.names().record(kind, name));
+            let delete = super::client::batch::command(("DEL", key));
             Ok(self.run_beside_lock(name, &delete, timeout).await? == redis::Value::Int(1))
         })
     }

@@ -8,24 +8,18 @@ use super::client::batch::command;
 use super::scripts::TokenArg;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
-    Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, ResultStore,
+    Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, ResultBackend,
+    StoreResult,
 };
 use crate::background::runtime::Deadline;
-use crate::once::record::NewResult;
 
-impl ResultStore for RedisBackend {
-    fn store<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a NewResult,
-        release: Option<AfterRelease>,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+impl ResultBackend for RedisBackend {
+    fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let (claim, result) = (request.claim, request.result);
         Box::pin(async move {
             let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
             let deadline = self.deadline(timeout)?;
-            if let Some(after) = release {
+            if let Some(after) = request.release {
                 let script = self
                     .release_with_key(name, Some(names.result(name)), TokenArg(&claim.value), after)
                     .arg(("result", &result.record, millis(result.ttl)));
@@ -33,7 +27,7 @@ impl ResultStore for RedisBackend {
                     return Ok(reply == Value::Int(1));
                 }
             }
-            Box::pin(self.write_result_in_steps(claim, result, release, ttl, &deadline)).await
+            Box::pin(self.write_result_in_steps(request, &deadline)).await
         })
     }
 
@@ -52,13 +46,6 @@ impl ResultStore for RedisBackend {
                 Value::Int(ms) => Ok(Some(u64::try_from(ms).map_or(Duration::MAX, Duration::from_millis))),
                 other => Err(reply::unexpected(&other)),
             }
-        })
-    }
-
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        Box::pin(async move {
-            let delete = command(("DEL", self.names().result(name)));
-            Ok(self.run_beside_lock(name, &delete, timeout).await? == Value::Int(1))
         })
     }
 }
@@ -92,28 +79,16 @@ impl RedisBackend {
     /// Stores the result with single-key requests, and then releases the lock if `release` is set.
     /// This is used when there is no release, or when the release script cannot run, for example
     /// because its keys are on several nodes.
-    async fn write_result_in_steps(
-        &self,
-        claim: &Claim,
-        result: &NewResult,
-        release: Option<AfterRelease>,
-        ttl: Duration,
-        deadline: &Deadline,
-    ) -> BackendResult<bool> {
+    async fn write_result_in_steps(&self, request: StoreResult<'_>, deadline: &Deadline) -> BackendResult<bool> {
+        let (claim, result) = (request.claim, request.result);
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        let set = command((
-            "SET",
-            names.result(name),
-            &result.record,
-            "NX",
-            "PX",
-            millis(result.ttl),
-        ));
+        let (key, ttl) = (names.result(name), millis(result.ttl));
+        let set = command(("SET", key, &result.record, "NX", "PX", ttl));
         let is_first = topology.run_command(name, &set, deadline).await? != Value::Nil
             || self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record);
-        if let Some(after) = release {
+        if let Some(after) = request.release {
             // A failed release is retried in the background.
-            drop(self.release(claim, Release::new(after), ttl).await);
+            drop(self.release(claim, Release::new(after), request.ttl).await);
         }
         Ok(is_first)
     }

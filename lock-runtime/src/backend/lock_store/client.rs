@@ -1,6 +1,5 @@
 //! Calls the methods of a [`LockStore`], and turns its errors, hangs and panics into results.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,11 +133,9 @@ pub(super) fn failed(error: StoreError) -> BackendError {
 
 pub(super) fn panicked(error: JoinError) -> BackendError {
     let payload = error.try_into_panic().ok();
-    let message = payload.as_deref().and_then(panic_message).unwrap_or("no message");
+    let message = payload
+        .as_deref()
+        .and_then(crate::error::panic_message)
+        .unwrap_or("no message");
     failed(StoreError::new(format!("the lock store panicked: {message}")))
-}
-
-fn panic_message(payload: &(dyn Any + Send)) -> Option<&str> {
-    let literal = payload.downcast_ref::<&str>().copied();
-    literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str))
 }

@@ -1,4 +1,4 @@
-//! The tests that every job store must pass.
+//! The tests that every job backend must pass.
 //!
 //! A store runs them with one line in its own tests: `conformance!(fixture);`. `fixture` is an
 //! async function that returns a new [`StoreFixture`] for each test.
@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::backend::Backend;
-use crate::backend::job_store::{
-    EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore, LeaseJobsRequest, LeasedJob,
-    LeasedJobs, LookAhead, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply,
+use crate::backend::jobs::{
+    EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob,
+    LeasedJobs, LookAhead, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
 };
 
 /// The timeout of each operation, and of each condition that a test waits for.
@@ -36,26 +36,26 @@ const SHORT: Duration = Duration::from_millis(30);
 /// An empty store, and its backend.
 pub(in crate::backend) struct StoreFixture {
     backend: Arc<dyn Backend>,
-    store: Arc<dyn JobStore>,
+    store: Arc<dyn JobBackend>,
     /// A value that is dropped after the store, such as the server.
     _alive: Box<dyn Any>,
 }
 
-pub(in crate::backend) fn job_store(backend: Arc<dyn Backend>, namespace: &str) -> Arc<dyn JobStore> {
+pub(in crate::backend) fn jobs(backend: Arc<dyn Backend>, namespace: &str) -> Arc<dyn JobBackend> {
     backend.capabilities(namespace).jobs.unwrap()
 }
 
 impl StoreFixture {
     pub(in crate::backend) fn new(backend: Arc<dyn Backend>, alive: impl Any) -> Self {
         Self {
-            store: job_store(Arc::clone(&backend), "shop:"),
+            store: jobs(Arc::clone(&backend), "shop:"),
             backend,
             _alive: Box::new(alive),
         }
     }
 
-    fn other(&self, namespace: &str) -> Arc<dyn JobStore> {
-        job_store(Arc::clone(&self.backend), namespace)
+    fn other(&self, namespace: &str) -> Arc<dyn JobBackend> {
+        jobs(Arc::clone(&self.backend), namespace)
     }
 
     async fn store(&self, call: &NewJob) -> EnqueueReply {
@@ -135,7 +135,18 @@ impl StoreFixture {
     }
 
     async fn settle_as(&self, id: Uuid, token: Uuid, result: JobResult) -> SettleReply {
-        self.store.settle(id, token, &result, true, TIMEOUT).await.unwrap()
+        self.store
+            .settle(
+                &Settlement {
+                    id,
+                    token,
+                    result,
+                    notify: true,
+                },
+                TIMEOUT,
+            )
+            .await
+            .unwrap()
     }
 
     async fn dead(&self, group: &str) -> Uuid {
@@ -238,10 +249,9 @@ fn dead(cause: &str, error: &str) -> JobResult {
     }
 }
 
-fn again(delay: Duration, for_lock: bool) -> JobResult {
+fn again(delay: Duration) -> JobResult {
     JobResult::Retry {
         delay,
-        for_lock,
         cause: "exhausted".to_owned(),
         error: "not yet".to_owned(),
     }
@@ -270,7 +280,7 @@ async fn soon<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
 /// Defines all tests for the store of the async function `$fixture`.
 macro_rules! conformance {
     ($fixture:path) => {
-        $crate::backend::job_store::tests::conformance! { @ $fixture;
+        $crate::backend::jobs::tests::conformance! { @ $fixture;
             enqueuing: leased_job_equals_enqueued_job
                 repeated_enqueue_stores_job_once
                 repeated_enqueue_leaves_leased_job_unchanged
@@ -379,7 +389,7 @@ macro_rules! conformance {
 
                 $(#[tokio::test]
                 async fn $name() {
-                    $crate::backend::job_store::tests::$group::$name($fixture().await).await;
+                    $crate::backend::jobs::tests::$group::$name($fixture().await).await;
                 })+
             })+
         }

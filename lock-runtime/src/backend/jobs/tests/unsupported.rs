@@ -1,7 +1,7 @@
 //! Jobs that a worker cannot run.
 
 use super::*;
-use crate::backend::job_store::{Cancellation, UNSUPPORTED_ERROR, UnsupportedJob};
+use crate::backend::jobs::{Cancellation, UNSUPPORTED_ERROR, UnsupportedJob};
 
 fn position(calls: &[UnsupportedJob]) -> u64 {
     calls.last().expect("a job is reported").position

@@ -25,12 +25,21 @@ pub(in crate::backend) async fn job_handed_back_early_waits_for_due_time(fixture
 
 pub(in crate::backend) async fn only_job_waiting_for_lock_is_made_due(fixture: StoreFixture) {
     let id = fixture.due("a").await;
-    fixture.settle(&fixture.lease_one().await, again(LONG, false)).await;
+    fixture.settle(&fixture.lease_one().await, again(LONG)).await;
     fixture.make_due(id).await;
     assert_eq!(fixture.lease_due(1).await, []);
 
     let id = fixture.due("b").await;
-    fixture.settle(&fixture.lease_one().await, again(LONG, true)).await;
+    fixture
+        .settle(
+            &fixture.lease_one().await,
+            JobResult::Postponed {
+                delay: LONG,
+                for_lock: true,
+                error: None,
+            },
+        )
+        .await;
     fixture.make_due(id).await;
     assert_eq!(fixture.lease_one().await.id, id);
 }
@@ -62,7 +71,7 @@ pub(in crate::backend) async fn upcoming_lists_next_jobs_waiting_for_locks(fixtu
     };
     fixture.due("not for its lock").await;
     fixture
-        .settle(&fixture.lease_one().await, again(Duration::from_secs(50), false))
+        .settle(&fixture.lease_one().await, again(Duration::from_secs(50)))
         .await;
     let (later, sooner) = (wait("later", 200).await, wait("sooner", 100).await);
     wait("sooner", 60).await;

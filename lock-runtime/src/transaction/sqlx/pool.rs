@@ -3,26 +3,27 @@
 use std::future::ready;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{ConnectOptions, PgPool};
 use url::Url;
 
-use super::PostgresBackend;
+use super::sqlx::postgres::PgConnectOptions;
+use super::sqlx::{ConnectOptions, PgPool};
 use crate::backend::net::credentials::Credentials;
-use crate::backend::settings::BackendSettings;
-use crate::error::LockError;
+use crate::backend::url::PoolAddress;
+use crate::builder::sqlx_pool::SqlxPool;
 
-pub(crate) fn open(pool: &PgPool, settings: &BackendSettings) -> Result<PostgresBackend, LockError> {
-    let (url, pool) = (libpq_url(&pool.connect_options()), pool.clone());
-    // Read the pool's options for each new connection, because `set_connect_options` may have
-    // changed the password.
-    let credentials = Credentials::new(move || {
-        let options = pool.connect_options();
-        let password = hidden_settings(&options).password().unwrap_or_default().to_owned();
-        let password = percent_decode_str(&password).decode_utf8_lossy().into_owned();
-        ready(Ok((options.get_username().to_owned(), password)))
-    });
-    PostgresBackend::new(&url, Some(credentials), settings)
+impl SqlxPool for PgPool {
+    fn address(&self) -> PoolAddress {
+        let pool = self.clone();
+        // Read the pool's options for each new connection, because `set_connect_options` may have
+        // changed the password.
+        let credentials = Credentials::new(move || {
+            let options = pool.connect_options();
+            let password = hidden_settings(&options).password().unwrap_or_default().to_owned();
+            let password = percent_decode_str(&password).decode_utf8_lossy().into_owned();
+            ready(Ok((options.get_username().to_owned(), password)))
+        });
+        PoolAddress(libpq_url(&self.connect_options()), credentials)
+    }
 }
 
 /// Returns the options as a URL, to read the settings that have no getter. The host and user are

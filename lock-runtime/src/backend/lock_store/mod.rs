@@ -31,7 +31,8 @@ use super::settings::BackendSettings;
 use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, HeldLock, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription, deadline, retry_transient,
+    Claim, ForceRelease, HeldLock, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription, deadline,
+    retry_transient,
 };
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
@@ -44,7 +45,7 @@ use crate::sync::Mutex;
 /// serves one request at a time.
 const MAX_ACQUIRES_IN_FLIGHT: usize = 128;
 
-pub(crate) struct CustomBackend(Arc<Shared>);
+pub(crate) struct LockStoreBackend(Arc<Shared>);
 
 struct Shared {
     client: Client,
@@ -57,7 +58,7 @@ struct Shared {
     watch_warnings: Mutex<LogThrottle>,
 }
 
-impl CustomBackend {
+impl LockStoreBackend {
     /// Fails if `settings` has an option that only applies to URL backends, or if the store's
     /// thread cannot start.
     pub(crate) fn new(store: Arc<dyn DynStore>, settings: &BackendSettings) -> Result<Self, LockError> {
@@ -110,7 +111,7 @@ impl CustomBackend {
     }
 }
 
-impl Backend for CustomBackend {
+impl Backend for LockStoreBackend {
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             has_single_keys_only: !self.0.client.store.orders_fences_across_keys(),
@@ -148,17 +149,12 @@ impl Backend for CustomBackend {
     }
 }
 
-impl Admin for CustomBackend {
+impl Admin for LockStoreBackend {
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
         Box::pin(async move {
             Ok(self.record(name, timeout).await?.map(|record| HeldLock {
                 name: name.to_owned(),
-                lock: StoredLock {
-                    value: record.token,
-                    remaining: Some(record.remaining),
-                    key_index: 0,
-                    tie: None,
-                },
+                lock: StoredLock::new(record.token, Some(record.remaining)),
                 holders: 1,
                 waiting: Vec::new(),
             }))
@@ -169,13 +165,8 @@ impl Admin for CustomBackend {
         Box::pin(stream::iter([Err(failed(StoreError::unsupported()))]))
     }
 
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        _by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let ForceRelease { name, only, .. } = request;
         Box::pin(async move {
             let deadline = deadline(&self.0.client.runtime, timeout)?;
             let record = self.record(name, timeout).await?;

@@ -8,16 +8,16 @@ use std::task::{Context, Poll};
 
 use serde::Serialize;
 use serde_json::value::RawValue;
-use sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::Tie;
+use super::sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use crate::backend::BoxFuture;
 use crate::error::LockError;
 #[cfg(feature = "queue")]
-use crate::jobs::{PreparedJob, Queued, Ticket};
+use crate::jobs::{IntoJob, PreparedJob, Ticket};
+use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
@@ -37,7 +37,7 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 ///     key = "payment:<customer>:<id>",
 ///     on_conflict = "retry",
 ///     once = "24h",
-///     fingerprint = cents.to_be_bytes(),
+///     fingerprint = cents,
 /// )]
 /// async fn pay(pool: &sqlx::PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
 ///     let mut tx = TiedTransaction::begin(pool).await?;
@@ -53,7 +53,7 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 ///
 /// # Errors
 ///
-/// All methods return [`sqlx::Error`]. An error of this library is an [`Error::Configuration`]
+/// All methods return sqlx's [`Error`]. An error of this library is an [`Error::Configuration`]
 /// whose `source()` is a [`LockError`].
 ///
 /// # Cancel safety
@@ -284,35 +284,6 @@ impl DerefMut for TiedTransaction {
 impl fmt::Debug for TiedTransaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("TiedTransaction").field(&self.tie.lease).finish()
-    }
-}
-
-/// What [`TiedTransaction::enqueue`] accepts: the future of a function with
-/// `on_conflict = "queue"`, or a [`PreparedJob`].
-#[cfg(feature = "queue")]
-pub trait IntoJob {
-    #[doc(hidden)]
-    fn into_job(self) -> Result<PreparedJob, LockError>;
-}
-
-#[cfg(feature = "queue")]
-impl<F: Future<Output = Result<T, E>>, T: Queued, E> IntoJob for F {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
-        PreparedJob::new(self)
-    }
-}
-
-#[cfg(feature = "queue")]
-impl IntoJob for PreparedJob {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
-        Ok(self)
-    }
-}
-
-#[cfg(feature = "queue")]
-impl IntoJob for &PreparedJob {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
-        Ok(self.clone())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::backend::job_store::Cancellation;
+use crate::backend::jobs::Cancellation;
 
 pub(in crate::backend) async fn jobs_of_group_run_in_enqueue_order(fixture: StoreFixture) {
     let mut stored = Vec::new();
@@ -52,7 +52,7 @@ pub(in crate::backend) async fn oldest_due_job_is_leased_first(fixture: StoreFix
 pub(in crate::backend) async fn group_waits_for_retry_of_its_first_job(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     fixture.due("a").await;
-    fixture.settle(&fixture.lease_one().await, again(LONG, false)).await;
+    fixture.settle(&fixture.lease_one().await, again(LONG)).await;
     assert_eq!(fixture.lease_due(10).await, []);
     assert_eq!(fixture.record(first).await.state, JobState::Delayed);
 }
@@ -60,9 +60,7 @@ pub(in crate::backend) async fn group_waits_for_retry_of_its_first_job(fixture: 
 pub(in crate::backend) async fn job_stays_first_in_group_until_it_ends(fixture: StoreFixture) {
     let first = fixture.due("a").await;
     let second = fixture.due("a").await;
-    fixture
-        .settle(&fixture.lease_one().await, again(Duration::ZERO, true))
-        .await;
+    fixture.settle(&fixture.lease_one().await, again(Duration::ZERO)).await;
     fixture.abandon(first).await;
     let job = fixture.lease_soon().await;
     assert_eq!(job.id, first);
@@ -177,7 +175,7 @@ pub(in crate::backend) async fn next_job_is_leased_after_last_attempt(fixture: S
     let second = fixture.delayed("a").await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, first);
-    assert_eq!(fixture.settle(&job, again(LONG, true)).await, SettleReply::Exhausted);
+    assert_eq!(fixture.settle(&job, again(LONG)).await, SettleReply::Exhausted);
     is_next(&fixture, second).await;
 }
 

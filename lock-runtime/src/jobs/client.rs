@@ -1,5 +1,5 @@
-//! Sends requests to the job store of the backend, on the background thread, and retries them until
-//! the backend replies.
+//! Sends requests to the job backend of the backend, on the background thread, and retries them
+//! until the backend replies.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use futures_util::TryFutureExt;
 use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::job_store::JobStore;
+use crate::backend::jobs::JobBackend;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
@@ -20,18 +20,18 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// The timeout of a job store request, including its retries. It is below 5 s, because a user's
+/// The timeout of a job backend request, including its retries. It is below 5 s, because a user's
 /// call must fail within that time if the backend is unavailable.
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
-pub(super) struct JobStoreClient {
+pub(super) struct JobClient {
     pub(super) context: Arc<ManagerContext>,
     pub(super) background: Arc<BackgroundRuntime>,
-    pub(super) store: Arc<dyn JobStore>,
+    pub(super) store: Arc<dyn JobBackend>,
 }
 
-impl JobStoreClient {
+impl JobClient {
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
         let store = Arc::clone(context.capabilities.jobs(key)?);
@@ -142,12 +142,12 @@ impl JobStoreClient {
 }
 
 pub(crate) trait StoreRequest<T>:
-    for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
+    for<'a> Fn(&'a dyn JobBackend, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
 }
 
 impl<T, Q> StoreRequest<T> for Q where
-    Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
+    Q: for<'a> Fn(&'a dyn JobBackend, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
 }
 
@@ -157,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn background_retry_does_not_keep_thread_alive() {
-        let client = JobStoreClient::new(&LockManager::in_memory(), None).unwrap();
+        let client = JobClient::new(&LockManager::in_memory(), None).unwrap();
         let (attempt, mut attempts) = tokio::sync::mpsc::unbounded_channel();
         client.request_in_background(
             &TaskTracker::new(),

@@ -1,7 +1,7 @@
 //! Starting, extending and expiring job leases.
 
 use super::*;
-use crate::backend::job_store::{MAX_STALLS, retry_delay};
+use crate::backend::jobs::{MAX_STALLS, retry_delay};
 
 pub(in crate::backend) async fn empty_store_leases_nothing(fixture: StoreFixture) {
     assert_eq!(fixture.lease(&request(5, LONG)).await, LeasedJobs::default());

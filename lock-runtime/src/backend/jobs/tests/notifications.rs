@@ -3,7 +3,7 @@
 use tokio::time::timeout;
 
 use super::*;
-use crate::backend::job_store::Cancellation;
+use crate::backend::jobs::Cancellation;
 use crate::backend::{SubscribeTo, Subscription};
 
 impl StoreFixture {
@@ -50,7 +50,7 @@ pub(in crate::backend) async fn make_due_notifies_workers(fixture: StoreFixture)
 pub(in crate::backend) async fn result_notifies_workers_on_request(fixture: StoreFixture) {
     fixture.due("a").await;
     fixture.due("a").await;
-    for result in [JobResult::HandedBack, again(Duration::ZERO, true), JobResult::Done] {
+    for result in [JobResult::HandedBack, again(Duration::ZERO), JobResult::Done] {
         let job = fixture.lease_soon().await;
         let subscription = fixture.subscribe_jobs().await;
         fixture.settle(&job, result).await;

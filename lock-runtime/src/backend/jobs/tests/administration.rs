@@ -1,7 +1,7 @@
 //! Cancelling jobs and retrying dead ones.
 
 use super::*;
-use crate::backend::job_store::{Cancellation, DeadJobAction};
+use crate::backend::jobs::{Cancellation, DeadJobAction};
 
 impl StoreFixture {
     async fn cancel(&self, id: Uuid) -> Cancellation {
@@ -92,7 +92,7 @@ pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixtu
         .await;
     for settled in [SettleReply::Settled, SettleReply::Exhausted] {
         let job = fixture.lease_soon().await;
-        assert_eq!(fixture.settle(&job, again(Duration::ZERO, true)).await, settled);
+        assert_eq!(fixture.settle(&job, again(Duration::ZERO)).await, settled);
     }
     let stored = fixture.record(id).await.stored;
     assert!(fixture.retry(id).await);

@@ -3,15 +3,10 @@
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleStore};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord};
 
-impl ScheduleStore for MemoryBackend {
-    fn read<'a>(
-        &'a self,
-        name: &'a str,
-        kind: RecordKind,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, (u64, Option<Record>)> {
+impl ScheduleBackend for MemoryBackend {
+    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         let record = self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned();
         ready(Ok((self.store.unix_millis(), record)))
     }
@@ -30,12 +25,12 @@ impl ScheduleStore for MemoryBackend {
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self
-            .store
-            .schedules
-            .lock()
-            .remove(&(name.to_owned(), kind))
-            .is_some()))
+    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, _timeout: Duration) -> BackendFuture<'a, bool> {
+        ready(Ok(match kind {
+            Some(kind) => self.store.schedules.lock().remove(&(name.to_owned(), kind)).is_some(),
+            None => self
+                .store
+                .forget(name, crate::background::clock::Clock::for_caller().now()),
+        }))
     }
 }

@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{failed, panicked};
 use super::key_state::KeyState;
-use super::{CustomBackend, Shared};
+use super::{LockStoreBackend, Shared};
 use crate::backend::wake_subscribers::NotifierSubscription;
 use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Notification, Subscription};
 use crate::background::clock::Clock;
@@ -26,7 +26,7 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl CustomBackend {
+impl LockStoreBackend {
     pub(super) fn subscribe_release(&self, name: &str) -> Box<dyn Subscription> {
         let key = self.0.keys.get(name);
         let mut watchers = key.watchers.lock();

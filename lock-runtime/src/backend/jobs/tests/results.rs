@@ -32,10 +32,7 @@ pub(in crate::backend) async fn late_success_completes_job_leased_by_another_wor
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::Settled);
     assert_eq!(fixture.find(id).await, FindReply::Done);
     assert!(!fixture.extend(&present, LONG).await);
-    assert_eq!(
-        fixture.settle(&present, again(LONG, false)).await,
-        SettleReply::NotLeased
-    );
+    assert_eq!(fixture.settle(&present, again(LONG)).await, SettleReply::NotLeased);
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
     assert_eq!(fixture.lease_one().await.id, second);
 }
@@ -56,9 +53,7 @@ pub(in crate::backend) async fn late_success_completes_dead_letter(fixture: Stor
 
 pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
-    fixture
-        .settle(&fixture.lease_one().await, again(Duration::ZERO, false))
-        .await;
+    fixture.settle(&fixture.lease_one().await, again(Duration::ZERO)).await;
     fixture.abandon(id).await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
@@ -80,7 +75,7 @@ pub(in crate::backend) async fn late_failure_or_hand_back_is_ignored(fixture: St
     let id = fixture.due("a").await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
-    for result in [dead("failed", "no luck"), again(LONG, true), JobResult::HandedBack] {
+    for result in [dead("failed", "no luck"), again(LONG), JobResult::HandedBack] {
         assert_eq!(fixture.settle(&former, result).await, SettleReply::NotLeased);
     }
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
@@ -91,7 +86,7 @@ pub(in crate::backend) async fn result_for_ended_job_is_ignored(fixture: StoreFi
     fixture.due("a").await;
     let job = fixture.lease_one().await;
     fixture.settle(&job, JobResult::Done).await;
-    for result in [dead("failed", "no luck"), again(LONG, true), JobResult::HandedBack] {
+    for result in [dead("failed", "no luck"), again(LONG), JobResult::HandedBack] {
         assert_eq!(fixture.settle(&job, result).await, SettleReply::NotLeased);
     }
     assert_eq!(fixture.find(job.id).await, FindReply::Done);
@@ -100,7 +95,7 @@ pub(in crate::backend) async fn result_for_ended_job_is_ignored(fixture: StoreFi
 
 pub(in crate::backend) async fn result_with_unknown_token_is_ignored(fixture: StoreFixture) {
     let id = fixture.due("a").await;
-    for result in [dead("failed", "no luck"), again(LONG, true), JobResult::HandedBack] {
+    for result in [dead("failed", "no luck"), again(LONG), JobResult::HandedBack] {
         assert_eq!(
             fixture.settle_as(id, Uuid::new_v4(), result).await,
             SettleReply::NotLeased
@@ -116,7 +111,7 @@ pub(in crate::backend) async fn next_attempt_waits_for_its_delay(fixture: StoreF
     let job = fixture.lease_one().await;
     let delay = Duration::from_millis(200);
     let before = fixture.count().await.now;
-    assert_eq!(fixture.settle(&job, again(delay, false)).await, SettleReply::Settled);
+    assert_eq!(fixture.settle(&job, again(delay)).await, SettleReply::Settled);
     assert_eq!(fixture.lease_due(1).await, []);
     let record = fixture.record(id).await;
     assert_eq!((record.state, record.attempts_made), (JobState::Delayed, 1));
@@ -136,12 +131,12 @@ pub(in crate::backend) async fn job_is_dead_after_last_attempt(fixture: StoreFix
         .await;
     let first = fixture.lease_one().await;
     assert_eq!(
-        fixture.settle(&first, again(Duration::ZERO, true)).await,
+        fixture.settle(&first, again(Duration::ZERO)).await,
         SettleReply::Settled
     );
     let second = fixture.lease_soon().await;
     assert_eq!(
-        fixture.settle(&second, again(Duration::ZERO, true)).await,
+        fixture.settle(&second, again(Duration::ZERO)).await,
         SettleReply::Exhausted
     );
     let record = fixture.record(id).await;
@@ -197,7 +192,7 @@ pub(in crate::backend) async fn repeated_result_counts_once(fixture: StoreFixtur
         fixture.store.cancel(id, TIMEOUT).await.unwrap();
         found
     };
-    let again = match twice(again(LONG, true)).await {
+    let again = match twice(again(LONG)).await {
         FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),
     };

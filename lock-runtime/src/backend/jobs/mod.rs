@@ -37,12 +37,12 @@ use crate::backend::BackendFuture;
 /// The cap on the backoff between a job's attempts, unless the job's `delay` is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
-/// is lower. A worker may have died after [`JobStore::start`] but before running the body.
+/// is lower. A worker may have died after [`JobBackend::start`] but before running the body.
 pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
 /// A job becomes a dead letter after this many stalls. A stall is an expired job lease that does
 /// not count as an attempt. That applies to a job's first expiry, and to every expiry before
-/// [`JobStore::start`]. Without this limit, a job whose arguments crash the deserializer would kill
-/// workers forever.
+/// [`JobBackend::start`]. Without this limit, a job whose arguments crash the deserializer would
+/// kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
 /// How long the store remembers an ended job. Waiting callers read the outcome from this record.
 /// The record also stops a late retry of `enqueue` from adding the job again.
@@ -65,7 +65,7 @@ pub(crate) struct NewJob {
     pub(crate) delay: Duration,
     pub(crate) is_due: bool,
     /// With `coalesce`, a hash of the function and its arguments. The store keeps it until the job
-    /// first [starts](JobStore::start).
+    /// first [starts](JobBackend::start).
     pub(crate) digest: Option<String>,
     pub(crate) max_attempts: u32,
     /// The job is rejected if the store already has this many jobs, not counting dead ones.
@@ -179,19 +179,17 @@ pub(crate) enum JobResult {
     Dead { cause: String, error: String },
     /// The attempt failed. The next one follows after `delay`. If no attempt is left, the job dies
     /// with `cause`.
-    ///
-    /// If `for_lock` is set, the job is waiting for its lock, and can start early when that lock is
-    /// released.
     Retry {
         delay: Duration,
-        for_lock: bool,
         cause: String,
         error: String,
     },
     /// The body did not run, because its lock was held or the backend was unavailable. Like
     /// `Retry`, but does not count as an attempt.
     ///
-    /// A held lock is no `error`. The job then has none, unless a run has failed or crashed.
+    /// If `for_lock` is set, the job is waiting for its lock, and can start early when that lock is
+    /// released. A held lock is no `error`. The job then has none, unless a run has failed or
+    /// crashed.
     Postponed {
         delay: Duration,
         for_lock: bool,
@@ -202,6 +200,31 @@ pub(crate) enum JobResult {
     /// The worker returns the job unfinished, so that another worker can run it. This does not
     /// count as an attempt, and the job keeps its scheduled time.
     HandedBack,
+}
+
+/// The result of the run of the job `id` under the job lease `token`.
+#[derive(Debug, Clone)]
+pub(crate) struct Settlement {
+    pub(crate) id: Uuid,
+    pub(crate) token: Uuid,
+    pub(crate) result: JobResult,
+    /// Whether to wake the workers if there may be another job to lease.
+    pub(crate) notify: bool,
+}
+
+impl JobResult {
+    /// Returns what a server gets: the result's name, its delay, `for_lock`, its cause and its
+    /// error.
+    pub(crate) fn parts(&self) -> (&'static str, Duration, bool, &str, Option<&str>) {
+        match self {
+            Self::Done => ("done", Duration::ZERO, false, "", None),
+            Self::HandedBack => ("handed_back", Duration::ZERO, false, "", None),
+            Self::Dead { cause, error } => ("dead", Duration::ZERO, false, cause, Some(error)),
+            Self::Unsupported { cause, error } => ("unsupported", Duration::ZERO, false, cause, Some(error)),
+            Self::Retry { delay, cause, error } => ("retry", *delay, false, cause, Some(error)),
+            Self::Postponed { delay, for_lock, error } => ("postponed", *delay, *for_lock, "", error.as_deref()),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,6 +263,20 @@ pub enum JobState {
     Dead,
 }
 
+impl JobState {
+    pub(crate) const ALL: [Self; 5] = [Self::Due, Self::Delayed, Self::Running, Self::Unsupported, Self::Dead];
+
+    /// Returns the name of the state in lower case, such as `due`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        ["due", "delayed", "running", "unsupported", "dead"][self as usize]
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.name() == name)
+    }
+}
+
 /// The number of jobs in each state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -265,6 +302,22 @@ pub(crate) struct JobCounts {
     pub(crate) counts: QueueCounts,
     /// The store's current time, in Unix milliseconds.
     pub(crate) now: u64,
+}
+
+impl JobCounts {
+    /// `jobs` are in the order of [`JobState::ALL`].
+    pub(crate) fn new(jobs: [u64; 5], oldest_due: Option<Duration>, now: u64) -> Self {
+        let [due, delayed, running, unsupported, dead] = jobs;
+        let counts = QueueCounts {
+            due,
+            delayed,
+            running,
+            unsupported,
+            dead,
+            oldest_due,
+        };
+        Self { counts, now }
+    }
 }
 
 /// All data of a job. Times are in Unix milliseconds.
@@ -327,7 +380,7 @@ pub(crate) enum DeadJobAction {
 /// The jobs of one namespace.
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
-pub(crate) trait JobStore: Send + Sync + 'static {
+pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Returns the channel that notifies workers of new jobs to lease. Pass it to
     /// [`Backend::subscribe`](crate::backend::Backend::subscribe).
     fn channel(&self) -> &str;
@@ -340,7 +393,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Adds a job behind the other jobs that need the same lock.
     ///
     /// A coalesced request leaves no trace. If it is sent again, it counts as one more equal call.
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply>;
+    fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
@@ -354,35 +407,22 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     ///
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.
-    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
+    fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> BackendFuture<'_, LeasedJobs>;
 
     /// Resets each job lease's ttl to `lease`. `leases` holds `(job id, lease token)` pairs.
     /// Returns whether each lease was still valid.
-    fn extend<'a>(
-        &'a self,
-        leases: &'a [(Uuid, Uuid)],
-        lease: Duration,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Vec<bool>>;
+    fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> BackendFuture<'_, Vec<bool>>;
 
     /// Extends a job lease, and records that the job's body is starting. Returns false if the lease
     /// is invalid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
-    /// another job to lease.
+    /// Stores a job's result and ends its lease.
     ///
     /// If the job ends or dies, the next job for the same lock can be leased at once. That job's
     /// due time is moved to at least [`NewJob::delay`] from now, so a run that starts at once is
     /// early. An early run that finds the lock held does not count as an attempt.
-    fn settle<'a>(
-        &'a self,
-        id: Uuid,
-        token: Uuid,
-        result: &'a JobResult,
-        notify: bool,
-        timeout: Duration,
-    ) -> BackendFuture<'a, SettleReply>;
+    fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply>;
 
     /// Allows a job to be leased before its due time, because its lock may have been released. Does
     /// nothing unless the job is waiting for that lock and is the first job of its group.

@@ -1,0 +1,84 @@
+//! `spawn_blocking`.
+
+use std::sync::mpsc::channel;
+
+use lock_runtime::{LockError, LockManager, current, distributed_lock, spawn_blocking};
+use lock_tests::common::{Gate, free_soon, held, ms, soon};
+use lock_tests::{TIMEOUT, each_backend, eventually};
+use tokio::runtime::Handle;
+
+#[tokio::test]
+async fn closure_keeps_and_renews_all_enclosing_locks_after_call_is_dropped() {
+    each_backend(async |fixture| {
+        let (locks, other, gate) = (fixture.manager(), fixture.another_manager(), Gate::default());
+        let ((finish, finished), (report, reported), started) = (channel::<()>(), channel(), gate.clone());
+        let work = move || {
+            started.signal();
+            finished.recv().unwrap();
+            report.send(current().map(|lease| (lease.key().to_string(), lease.is_held())))
+        };
+        let inner = locks.lock("inner").run(async { spawn_blocking(work).await });
+        tokio::select! {
+            ended = locks.lock("outer").renew_every(ms(50)).run(inner) => panic!("{ended:?}"),
+            () = gate.entered() => {}
+        }
+        let remaining = async || other.inspect("outer").await.unwrap().unwrap().remaining();
+        let mut last = remaining().await;
+        eventually("a renewal", TIMEOUT, async || {
+            std::mem::replace(&mut last, remaining().await) < last
+        })
+        .await;
+        assert!(held(other, "inner").await);
+        finish.send(()).unwrap();
+        free_soon(other, "inner").await;
+        free_soon(other, "outer").await;
+        assert_eq!(reported.recv().unwrap(), Some(("inner".to_owned(), true)));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn lock_is_free_when_call_returns_even_after_panic() {
+    let locks = LockManager::in_memory();
+    for panics in [false, true] {
+        let body = async { spawn_blocking(move || assert!(!panics, "on purpose")).await };
+        assert_eq!(locks.lock("a").run(body).await.unwrap().is_err(), panics);
+        assert!(!held(&locks, "a").await);
+    }
+}
+
+#[tokio::test]
+async fn closure_sees_loss_and_outside_body_has_no_lease() {
+    assert!(spawn_blocking(current).await.unwrap().is_none());
+    let locks = LockManager::in_memory();
+    let (report, reported) = tokio::sync::oneshot::channel();
+    let operator = locks.clone();
+    let work = move || {
+        Handle::current().block_on(async {
+            operator.force_release("a").await.unwrap();
+            current().unwrap().lost().await;
+        });
+        report.send(current().unwrap().ensure_held().is_err())
+    };
+    assert!(
+        locks
+            .lock("a")
+            .run(async { spawn_blocking(work).await })
+            .await
+            .unwrap_err()
+            .is_lost()
+    );
+    assert!(soon("the closure's end", reported).await.unwrap());
+}
+
+#[tokio::test]
+async fn call_in_closure_is_nested() {
+    #[distributed_lock(key = "a", reentrant, manager = locks)]
+    async fn helper(locks: LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    let call = helper(locks.clone());
+    let body = async { spawn_blocking(|| Handle::current().block_on(call)).await };
+    locks.lock("a").run(body).await.unwrap().unwrap().unwrap();
+}
