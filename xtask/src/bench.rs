@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: measures this library beside hand-written locks and other libraries.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{instructions, kubernetes, packages, servers};
+use crate::{kubernetes, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
@@ -20,9 +20,6 @@ const STORES: &str = "store";
 #[derive(clap::Args)]
 pub(crate) struct Flags {
     /// Use this server instead of the installed one; may be repeated
-    ///
-    /// The scenarios `own-keys` and `postgres` run on each server of their kind. All others run on
-    /// the first Redis or Valkey.
     #[arg(long = "server", value_name = "NAME", value_parser = PossibleValuesParser::new(servers::names()))]
     servers: Vec<String>,
     /// Measure only the scenarios with this prefix; BENCHMARKS.md lists them
@@ -37,12 +34,6 @@ pub(crate) struct Flags {
     /// Compare the scenarios `calls` and `busy`, also on PostgreSQL, with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
-    /// Count instructions with valgrind instead, and compare with the recorded counts
-    #[arg(long, conflicts_with_all = ["servers", "only", "quick", "rtt", "baseline"])]
-    instructions: bool,
-    /// Record the instruction counts as the new limits
-    #[arg(long, requires = "instructions")]
-    record: bool,
 }
 
 impl Flags {
@@ -55,9 +46,6 @@ impl Flags {
 
 /// Builds and runs the benchmark.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
-    if flags.instructions {
-        return instructions::run(shell, flags.record);
-    }
     if flags.may_select(STORES) {
         stores(shell, flags)?;
     }
@@ -79,7 +67,10 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     };
     let folder = shell.target().join("bench");
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    delete_results(&folder)?;
+    let tables = folder.join("table.md");
+    if tables.exists() {
+        std::fs::remove_file(&tables).with_context(|| format!("cannot remove {}", tables.display()))?;
+    }
 
     shell.run(cargo(shell, "build").arg("--release"))?;
     let measure = |task: &str, kind: Kind, server: &Option<PathBuf>| {
@@ -103,20 +94,16 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         shell.run(&mut command)
     };
     for server in &redis {
-        measure("own-keys", Kind::Redis, server)?;
-    }
-    if let Some(first) = redis.first() {
-        measure("run", Kind::Redis, first)?;
+        measure("redis", Kind::Redis, server)?;
     }
     for server in &postgres {
         measure(POSTGRES, Kind::Postgres, server)?;
     }
-    let tables = folder.join("table.md");
     ensure!(
         tables.exists(),
         "no scenario matches `--only`; BENCHMARKS.md lists them"
     );
-    println!("The tables are in {}, and the plots are beside them.", tables.display());
+    println!("The tables are in {}.", tables.display());
     Ok(())
 }
 
@@ -152,20 +139,6 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     ];
     shell.run(cargo(shell, "clippy").args(warnings))?;
     shell.run(cargo(shell, "test").arg("--locked"))
-}
-
-/// Deletes the results of an earlier run, but keeps the builds of baselines.
-fn delete_results(folder: &Path) -> Result<()> {
-    let results = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
-    for path in results.collect::<std::io::Result<Vec<PathBuf>>>()? {
-        if path
-            .extension()
-            .is_some_and(|ending| ["json", "svg", "md"].iter().any(|result| ending == *result))
-        {
-            std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-        }
-    }
-    Ok(())
 }
 
 fn cargo(shell: &Shell, task: &str) -> Command {

@@ -116,14 +116,12 @@ pub(crate) fn new_namespace() -> String {
     format!("bench{:05}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs each plan in a process, all at once, and combines their measurements. `ready` is called
-/// after the warm-up.
-pub(crate) fn measure(program: &Path, plans: &[Plan], ready: impl FnOnce()) -> Result<Measurement> {
-    let start = |plan| Worker::start(program, &[], plan);
+/// Runs each plan in a process, all at once, and combines their measurements.
+pub(crate) fn measure(program: &Path, plans: &[Plan]) -> Result<Measurement> {
+    let start = |plan| Worker::start(program, plan);
     let mut workers = plans.iter().map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
-    ready();
-    workers.iter_mut().try_for_each(|worker| worker.go(0))?;
+    workers.iter_mut().try_for_each(Worker::go)?;
     let mut outcomes = workers.into_iter().map(Worker::outcome::<Measurement>);
     let first = outcomes.next().context("a process")??;
     outcomes.try_fold(first, |sum, other| Ok(sum.merge(other?)))

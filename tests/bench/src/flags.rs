@@ -8,16 +8,10 @@ use clap::{Args, Parser};
 /// Measure this library beside hand-written locks and other libraries
 #[derive(Parser)]
 pub(crate) enum Command {
-    /// Measure all scenarios except `own-keys` and `postgres`, on the server of REDIS_SERVER
-    Run(Options),
-    /// Measure the scenario that differs between Redis servers, on the server of REDIS_SERVER
-    OwnKeys(Options),
+    /// Measure the scenarios for Redis, on the server of REDIS_SERVER
+    Redis(Options),
     /// Measure the scenarios for PostgreSQL, on the server of POSTGRES_BIN
     Postgres(Options),
-
-    /// Run as one process of a scenario
-    #[command(hide = true)]
-    Work,
 }
 
 #[derive(Args)]

@@ -12,7 +12,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bench::LIMIT;
-use crate::protocol::Aborted;
 
 /// A worker process, which is killed on drop.
 pub(crate) struct Worker {
@@ -25,9 +24,9 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Starts `program` and sends it its input as a line of JSON. It must end within [`LIMIT`].
-    pub(crate) fn start(program: &Path, arguments: &[&str], workload: &impl Serialize) -> Result<Worker> {
+    pub(crate) fn start(program: &Path, workload: &impl Serialize) -> Result<Worker> {
         let mut command = command(program);
-        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Owned::spawn(command);
         let mut input = process.child().stdin.take().context("a pipe")?;
         let output = process.child().stdout.take().context("a pipe")?;
@@ -58,9 +57,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Sends the start time.
-    pub(crate) fn go(&mut self, moment: u64) -> Result<()> {
-        writeln!(self.input, "{moment}")?;
+    /// Starts the measurement.
+    pub(crate) fn go(&mut self) -> Result<()> {
+        writeln!(self.input, "go")?;
         Ok(self.input.flush()?)
     }
 
@@ -72,13 +71,12 @@ impl Worker {
 
     fn line(&mut self) -> Result<String> {
         let left = self.limit.saturating_duration_since(Instant::now());
-        let line = self.lines.recv_timeout(left).map_err(|error| {
+        self.lines.recv_timeout(left).map_err(|error| {
             self.process.kill();
             anyhow!(match error {
                 std::sync::mpsc::RecvTimeoutError::Timeout => "did not finish in time",
                 std::sync::mpsc::RecvTimeoutError::Disconnected => "ended with an error",
             })
-        })?;
-        Aborted::check(line)
+        })
     }
 }

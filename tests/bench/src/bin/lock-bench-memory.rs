@@ -1,4 +1,4 @@
-//! Counts the bytes on the heap for each lease, for each waiting call, or after a burst:
+//! Counts the bytes on the heap for each lease, or for each waiting call:
 //! `lock-bench-memory leases <url> <count>`.
 
 use std::alloc::System;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 #[global_allocator]
 static HEAP: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Count the bytes on the heap for each lease, for each waiting call, or after a burst
+/// Count the bytes on the heap for each lease, or for each waiting call
 #[derive(Parser)]
 struct Flags {
     what: What,
@@ -26,7 +26,6 @@ struct Flags {
 enum What {
     Leases,
     Waiters,
-    Burst,
 }
 
 fn used() -> f64 {
@@ -41,7 +40,6 @@ async fn main() -> Result<()> {
     let bytes = match what {
         What::Leases => leases(&locks, count).await?,
         What::Waiters => waiters(&locks, count).await?,
-        What::Burst => return burst(&locks, count).await,
     };
     println!("{}", bytes / count as f64);
     Ok(())
@@ -86,43 +84,4 @@ async fn waiters(locks: &LockManager, count: usize) -> Result<f64> {
         ended.context("a task")??;
     }
     Ok(bytes)
-}
-
-/// Runs a burst of calls. Prints the heap growth in bytes, and the ratio of the latency after the
-/// burst to the latency before it.
-async fn burst(locks: &LockManager, count: usize) -> Result<()> {
-    let (latency_before, before) = (median_latency(locks).await?, settled().await);
-    let call = |number: usize| {
-        let request = match number % 5 {
-            0 => locks.lock(format!("order:{number}")),
-            1 => locks.lock("hot"),
-            2 => locks.lock("read").shared(),
-            3 => locks.lock("limited").permits(30),
-            _ => locks.lock_all([format!("order:{number}"), "common".to_owned()]),
-        };
-        request.wait(Duration::from_secs(1)).run(async {})
-    };
-    for outcome in (0..count).map(call).collect::<JoinSet<_>>().join_all().await {
-        match outcome {
-            Err(error) if !error.is_conflict() && !error.is_unavailable() => return Err(error.into()),
-            _ => {}
-        }
-    }
-    let bytes = settled().await - before;
-    println!(
-        "{bytes} {}",
-        median_latency(locks).await?.div_duration_f64(latency_before)
-    );
-    Ok(())
-}
-
-async fn median_latency(locks: &LockManager) -> Result<Duration> {
-    let mut times = Vec::new();
-    for _ in 0..1_000 {
-        let began = Instant::now();
-        locks.lock("hot").acquire().await?.release().await?;
-        times.push(began.elapsed());
-    }
-    times.sort_unstable();
-    Ok(times[times.len() / 2])
 }

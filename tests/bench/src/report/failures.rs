@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 /// How many calls failed, and one of their errors.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Failures {
     count: u64,
     example: Option<String>,
@@ -16,30 +14,11 @@ impl Failures {
         Failures { count, example }
     }
 
-    /// Returns the value of a call that succeeded, and counts one that failed.
-    pub(crate) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
-        if let Err(error) = &result {
-            self.count += 1;
-            self.example.get_or_insert_with(|| format!("{error:#}"));
-        }
-        result.ok()
-    }
-
     pub(crate) fn add(&mut self, other: &Failures) {
         self.count += other.count;
         if self.example.is_none() {
             self.example.clone_from(&other.example);
         }
-    }
-
-    /// Merges the values and the failures of several tasks.
-    pub(crate) fn merge<T>(tasks: Vec<(Vec<T>, Failures)>) -> (Vec<T>, Failures) {
-        let (mut all, mut total) = (Vec::new(), Failures::default());
-        for (values, failures) in tasks {
-            all.extend(values);
-            total.add(&failures);
-        }
-        (all, total)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,6 +1,5 @@
-//! Collects the results, and writes them as Markdown tables, JSON and plots.
+//! Collects the results, and writes them as Markdown tables.
 
-mod draw;
 mod failures;
 mod scenario;
 pub(crate) mod statistics;
@@ -16,8 +15,7 @@ use anyhow::Result;
 pub(crate) use failures::Failures;
 pub(crate) use scenario::{Scenario, Variant};
 
-/// Prints the scenario's table and appends it to `table.md`. Also writes `<name>.json`, and `<name>.svg`
-/// if there are samples.
+/// Prints the scenario's table and appends it to `table.md`.
 pub(crate) fn save(folder: &Path, scenario: &Scenario) -> Result<()> {
     fs::create_dir_all(folder)?;
     let mut tables = File::options()
@@ -29,12 +27,7 @@ pub(crate) fn save(folder: &Path, scenario: &Scenario) -> Result<()> {
     }
     let table = table::table(scenario);
     println!("\n{table}");
-    writeln!(tables, "{table}")?;
-    fs::write(
-        folder.join(format!("{}.json", scenario.name)),
-        serde_json::to_string_pretty(scenario)?,
-    )?;
-    draw::distributions(&folder.join(format!("{}.svg", scenario.name)), scenario)
+    Ok(writeln!(tables, "{table}")?)
 }
 
 /// Describes the processor, the compiler and the Redis server.

@@ -3,17 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
-
 use crate::report::{Failures, statistics};
 
-/// The number of samples that a variant keeps for its plot.
-const SAMPLES: usize = 2000;
-
 /// One workload, which each variant runs.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 pub(crate) struct Scenario {
-    /// The name for files and for `--only`.
+    /// The name for `--only`.
     pub(crate) name: String,
     pub(crate) description: String,
     /// The variant that the others are compared with.
@@ -21,21 +16,17 @@ pub(crate) struct Scenario {
     /// The name and the unit of each column. The ratio compares the first column.
     pub(crate) figures: Vec<(&'static str, &'static str)>,
     pub(crate) variants: Vec<Variant>,
-    /// The label of the plot's axis.
-    pub(crate) samples: &'static str,
     pub(crate) notes: Vec<String>,
     /// The round-trip time of the run, or `None` on loopback.
     pub(crate) rtt: Option<Duration>,
 }
 
 /// A library, or one way to use it.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 pub(crate) struct Variant {
     pub(crate) name: String,
     /// The figures of each round, by name.
     pub(crate) rounds: Vec<BTreeMap<&'static str, f64>>,
-    /// Single measurements from all rounds, for the plot.
-    pub(crate) samples: Vec<f64>,
     /// The error that ended this variant early.
     pub(crate) failed: Option<String>,
     /// The failed calls of all rounds. The figures leave them out.
@@ -59,10 +50,6 @@ impl Scenario {
     pub(crate) fn figures(mut self, figures: &[(&'static str, &'static str)]) -> Scenario {
         self.figures.extend(figures);
         self
-    }
-
-    pub(crate) fn samples(self, samples: &'static str) -> Scenario {
-        Scenario { samples, ..self }
     }
 
     pub(crate) fn note(mut self, text: impl Into<String>) -> Scenario {
@@ -93,16 +80,9 @@ impl Scenario {
 impl Variant {
     /// Adds the figures of one round.
     pub(crate) fn round(&mut self, figures: &[(&'static str, f64)]) {
-        // A round in which every call failed has no percentiles, and JSON has no NaN.
+        // A round in which every call failed has no percentiles.
         let finite = figures.iter().filter(|(_, value)| value.is_finite());
         self.rounds.push(finite.copied().collect());
-    }
-
-    pub(crate) fn sample(&mut self, samples: &[f64]) {
-        self.samples.extend_from_slice(samples);
-        if self.samples.len() > 2 * SAMPLES {
-            self.samples = statistics::thinned(&self.samples, SAMPLES);
-        }
     }
 
     /// The figure's value in each round that has it.

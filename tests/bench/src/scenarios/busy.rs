@@ -117,7 +117,7 @@ fn measure(bench: &Bench, variant: &str, (_, calls, tasks, _): Case, url: String
         time,
     };
     let plans: Vec<_> = calls.iter().map(plan).collect();
-    calls::measure(&calls::program(bench, variant)?, &plans, || ())
+    calls::measure(&calls::program(bench, variant)?, &plans)
 }
 
 /// Takes a session's advisory lock in a loop, with one connection for each task.

@@ -7,15 +7,13 @@ use anyhow::Result;
 use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 
-use crate::bench::{self, Bench, Measured, float};
+use crate::bench::{Bench, Measured};
 use crate::calls::{self, BASELINE, Call, Measurement, Plan};
-use crate::protocol::{Kind, Task};
+use crate::peers::{self, BY_HAND, RSLOCK};
 use crate::report::{Failures, Scenario};
 use crate::server::Server;
 
 const OURS: &str = "ours";
-/// The other libraries, which run only in the scenario `calls-retry`.
-const PEERS: [(&str, Kind); 2] = [("raw redis", Kind::Raw), ("rslock", Kind::Rslock)];
 
 /// The name, the function, the number of processes, the tasks in each, and the round-trip time in
 /// milliseconds.
@@ -38,27 +36,23 @@ const CASES: [Case; 13] = [
 ];
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
-    for case @ (name, call, ..) in CASES {
-        let mut scenario = scenario(bench, &format!("calls-{name}"), case);
+    for case @ (name, ..) in CASES {
+        let scenario = scenario(bench, &format!("calls-{name}"), case);
         if !bench.wants(&scenario.name) {
             continue;
         }
-        let server = Server::start(rtt(bench, case));
-        // Omit the server's CPU time for jobs, because it would include the worker's warm-up.
-        if call != Call::Job {
-            scenario = scenario.figures(&[("server CPU", "µs/call")]);
-        }
-        let peers = super::names(if name == "retry" { &PEERS } else { &[] });
+        let peers = if name == "retry" {
+            vec![BY_HAND, RSLOCK]
+        } else {
+            Vec::new()
+        };
         compare(bench, case, scenario, peers, |variant| {
-            if let Ok(peer) = super::kind(&PEERS, variant) {
-                let (outcome, _) = bench::once(&server, peer, Task::Sequential { warm: 2, cycles: 25 })?;
-                let time = float(outcome.wall) / 1e6 / bench::count(&outcome);
-                return Ok(Measured::of(&[("time", time), ("calls", 1e3 / time)]));
+            let server = Server::start(rtt(bench, case));
+            if [BY_HAND, RSLOCK].contains(&variant) {
+                let seconds = peers::time(variant, server.url())?.as_secs_f64();
+                return Ok(Measured::of(&[("time", seconds * 1e3), ("calls", 1.0 / seconds)]));
             }
-            server.clear();
-            let mut before = server.usage();
-            let measurement = measure(bench, variant, case, server.url(), || before = server.usage())?;
-            Ok(figures(&measurement).on_server(server.usage().since(before), float(measurement.completed)))
+            Ok(figures(&measure(bench, variant, case, server.url())?))
         })?;
     }
     Ok(())
@@ -75,11 +69,15 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
             let mut server = PostgresServer::start();
             server.set("fsync", "on");
             let proxy = rtt(bench, case).map(|rtt| Proxy::with_rtt(server.port(), rtt));
-            (super::postgres::url(&server, proxy.as_ref()), proxy, server)
+            (
+                server.url_at(proxy.as_ref().map_or(server.port(), Proxy::port)),
+                proxy,
+                server,
+            )
         });
         compare(bench, case, scenario, Vec::new(), |variant| {
             let (url, ..) = &servers[usize::from(variant == OURS)];
-            Ok(figures(&measure(bench, variant, case, url.clone(), || ())?))
+            Ok(figures(&measure(bench, variant, case, url.clone())?))
         })?;
     }
     Ok(())
@@ -118,7 +116,7 @@ fn compare(
     bench.finish(scenario)
 }
 
-fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl FnOnce()) -> Result<Measurement> {
+fn measure(bench: &Bench, variant: &str, case: Case, url: String) -> Result<Measurement> {
     let (_, call, processes, tasks, _) = case;
     let plan = Plan {
         url,
@@ -128,7 +126,7 @@ fn measure(bench: &Bench, variant: &str, case: Case, url: String, ready: impl Fn
         // A job takes several round trips, so measure for longer.
         time: bench.window() * if call == Call::Job { 3 } else { 1 },
     };
-    calls::measure(&calls::program(bench, variant)?, &vec![plan; processes as usize], ready)
+    calls::measure(&calls::program(bench, variant)?, &vec![plan; processes as usize])
 }
 
 fn figures(measurement: &Measurement) -> Measured {

@@ -1,46 +1,24 @@
-//! The scenarios, in the order of the table.
+//! The scenarios, in the order of BENCHMARKS.md.
 
 mod busy;
 mod calls;
-mod handoff;
-
 mod memory;
-mod one_key;
-pub(crate) mod postgres;
-mod redlock;
-mod renewal;
-mod uncontended;
+mod payment;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use lock_test_postgres::PostgresServer;
 
 use crate::bench::Bench;
 
-pub(crate) use uncontended::own_keys;
-
-/// Runs the scenarios that are not repeated for each Redis version.
-pub(crate) fn run(bench: &Bench) -> Result<()> {
+pub(crate) fn redis(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
     busy::redis(bench)?;
-    uncontended::run(bench)?;
-
-    one_key::run(bench)?;
-
-    uncontended::shared(bench)?;
-    handoff::run(bench)?;
-
-    redlock::run(bench)?;
-    renewal::run(bench)?;
-
     memory::run(bench)
 }
 
-/// The names of variants, in the order in which they run.
-fn names<T>(variants: &[(&'static str, T)]) -> Vec<&'static str> {
-    variants.iter().map(|(name, _)| *name).collect()
-}
-
-/// The client of the variant with this name.
-fn kind<T: Copy>(variants: &[(&'static str, T)], name: &str) -> Result<T> {
-    let found = variants.iter().find(|(variant, _)| *variant == name);
-    found.map(|(_, kind)| *kind).context("a variant of this scenario")
+pub(crate) fn postgres(bench: &Bench) -> Result<()> {
+    let major = PostgresServer::start().sql("SHOW server_version_num").parse::<u32>()? / 10_000;
+    calls::postgres(bench, major)?;
+    payment::run(bench, major)?;
+    busy::postgres(bench, major)
 }

@@ -12,28 +12,35 @@ use lock_tests::Proxy;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgConnection, PgPool, query, query_scalar};
 
-use super::{OURS, runtime, url, within};
 use crate::bench::{Bench, LIMIT, Measured};
 use crate::report::Scenario;
 
 const RTT: Duration = Duration::from_millis(20);
+const OURS: &str = "ours";
 const UNPROTECTED: &str = "unprotected";
 const BY_HAND: &str = "by hand, with a table of keys";
 const TABLES: &str = "SET ROLE shop; CREATE TABLE bookings (receipt bigserial PRIMARY KEY, cents bigint);
     CREATE TABLE idempotency_keys (id bigint PRIMARY KEY, cents bigint, receipt bigint)";
 const PAYMENTS: u32 = 20;
 
-pub(super) fn run(bench: &Bench, scenario: Scenario, server: &PostgresServer) -> Result<()> {
+pub(super) fn run(bench: &Bench, major: u32) -> Result<()> {
+    let scenario = Scenario::new(
+        &format!("postgres-payment-{major}"),
+        "one INSERT with an idempotency key",
+    );
     if !bench.wants(&scenario.name) {
         return Ok(());
     }
     let mut scenario = (scenario.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
         .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.");
+    let mut server = PostgresServer::start();
+    server.set("fsync", "on");
     server.sql(TABLES);
-    let (proxy, runtime, last_id) = (Proxy::with_rtt(server.port(), RTT), runtime()?, Cell::new(0));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (proxy, last_id) = (Proxy::with_rtt(server.port(), RTT), Cell::new(0));
     // sqlx returns connections to the pool in the background. With three, no payment waits for that.
     let options = PgPoolOptions::new().min_connections(3).max_connections(3);
-    let pool = runtime.block_on(options.test_before_acquire(false).connect(&url(server, Some(&proxy))))?;
+    let pool = runtime.block_on(options.test_before_acquire(false).connect(&server.url_at(proxy.port())))?;
     let locks = runtime.block_on(LockManager::builder().sqlx_pool(&pool).connect())?;
     bench.rounds(
         &mut scenario,
@@ -57,7 +64,7 @@ pub(super) fn run(bench: &Bench, scenario: Scenario, server: &PostgresServer) ->
                 let time = mean_ms(&pay).await?;
                 Ok(Measured::of(&[("time", time), ("round trips", time / round_trip)]))
             };
-            runtime.block_on(within(LIMIT, measure))?
+            runtime.block_on(async { tokio::time::timeout(LIMIT, measure).await })?
         },
     );
     bench.finish(scenario)
@@ -98,7 +105,7 @@ async fn by_hand(pool: &PgPool, id: i64) -> Result<i64> {
     Ok(receipt)
 }
 
-#[distributed_lock(key = "payment:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes(), manager = locks)]
+#[distributed_lock(key = "payment:<id>", on_conflict = "retry", once = "24h", fingerprint = cents, manager = locks)]
 async fn ours(locks: &LockManager, pool: &PgPool, id: i64, cents: i64) -> Result<i64> {
     let mut tx = TiedTransaction::begin(pool).await?;
     let receipt = book(&mut tx).await?;
