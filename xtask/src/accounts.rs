@@ -40,22 +40,49 @@ pub(crate) fn lint(shell: &Shell) -> Result<()> {
     ))
 }
 
-/// Runs the tests of a copy that uses sqlx 0.8.
+/// Runs the tests of the guide's ties for other database clients.
 ///
 /// # Errors
-/// When a server is missing, or a test fails.
-pub(crate) fn test_with_old_sqlx(shell: &Shell) -> Result<()> {
-    let copy = shell.target().join("dependencies/accounts");
-    shell.run(shell.command("rm").arg("-rf").arg(&copy))?;
-    fs::create_dir_all(&copy).with_context(|| format!("cannot make {}", copy.display()))?;
-    let files = ["Cargo.lock", "build.rs", "src", "tests"].map(|file| format!("{FOLDER}/{file}"));
-    shell.run(shell.command("cp").arg("-R").args(files).arg(&copy))?;
-    let manifest =
-        fs::read_to_string(shell.root().join(FOLDER).join("Cargo.toml")).context("cannot read its manifest")?;
-    let manifest = manifest.replace("../..", &shell.root().to_string_lossy());
-    fs::write(copy.join("Cargo.toml"), manifest.replace("\"0.9.1\"", "\"0.8.6\"")).context("cannot write its copy")?;
-    shell.run(cargo(shell, "update sqlx@0.9.1 --precise 0.8.6").current_dir(&copy))?;
-    with_database(shell, cargo(shell, "test --no-fail-fast").current_dir(&copy))
+/// When a server or libpq is missing, or a test fails.
+pub(crate) fn other_clients(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[packages::POSTGRES, packages::LIBPQ].concat()).provide(shell)?;
+    shell.run(&mut cargo(shell, "test --locked --features clients --test clients"))
+}
+
+/// Builds a copy for each version of sqlx after `cargo update`, as a user would. Also runs the
+/// tests with sqlx 0.8, which [`test`] does not.
+///
+/// # Errors
+/// When a server is missing, or a build or a test fails.
+pub(crate) fn with_each_sqlx(shell: &Shell) -> Result<()> {
+    let to_0_8 = [
+        (r#""sqlx", "tls-ring""#, r#""sqlx-0_8", "tls-ring""#),
+        (r#""0.9.1""#, r#""0.8""#),
+        ("postgres::TiedTransaction", "postgres::sqlx_0_8::TiedTransaction"),
+    ];
+    for (version, changes, task) in [
+        ("0.9", &[][..], "build"),
+        ("0.8", &to_0_8, "test --tests --no-fail-fast"),
+    ] {
+        let copy = shell.target().join("dependencies").join(format!("accounts-{version}"));
+        shell.run(shell.command("rm").arg("-rf").arg(&copy))?;
+        let mut list = shell.command("git");
+        for file in shell
+            .read(list.arg("ls-files").current_dir(shell.root().join(FOLDER)))?
+            .lines()
+        {
+            let text = fs::read_to_string(shell.root().join(FOLDER).join(file))?;
+            let text = text.replace("\"../..", &format!("\"{}", shell.root().display()));
+            fs::create_dir_all(copy.join(file).parent().context("a file has a folder")?)?;
+            fs::write(
+                copy.join(file),
+                changes.iter().fold(text, |text, (old, new)| text.replace(old, new)),
+            )?;
+        }
+        shell.run(cargo(shell, "update").current_dir(&copy))?;
+        with_database(shell, cargo(shell, task).current_dir(&copy))?;
+    }
+    Ok(())
 }
 
 /// Runs `command` with a PostgreSQL server in `DATABASE_URL`, which `#[sqlx::test]` needs.

@@ -6,9 +6,7 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{
-    accounts, bench, changes, dependencies, etcd, fault_runs, instructions, kubernetes, packages, readme, release, test,
-};
+use crate::{accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, packages, readme, release, test};
 
 /// The minimum supported Rust version.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -62,14 +60,14 @@ const PGPOOL: &[&str] = &[
     "examples/accounts/tests/pgpool.rs",
     "lock-runtime/src/backend/postgres",
     "lock-runtime/src/jobs/prepared_job.rs",
-    "lock-runtime/src/postgres",
+    "lock-runtime/src/transaction",
 ];
 
 /// `lock-kubernetes`, the code that it runs on, and its test server.
 const KUBERNETES: &[&str] = &[
     "lock-kubernetes",
     "lock-runtime/src/store",
-    "lock-runtime/src/backend/custom",
+    "lock-runtime/src/backend/lock_store",
     "tests/src/kubernetes.rs",
     "tests/src/contest.rs",
     "xtask/src/kubernetes.rs",
@@ -79,7 +77,7 @@ const KUBERNETES: &[&str] = &[
 const ETCD: &[&str] = &[
     "lock-etcd",
     "lock-runtime/src/store",
-    "lock-runtime/src/backend/custom",
+    "lock-runtime/src/backend/lock_store",
     "tests/src/etcd.rs",
     "tests/src/contest.rs",
     "xtask/src/etcd.rs",
@@ -111,17 +109,16 @@ const STEPS: &[Step] = &[
     ("pgpool", When::Changed(PGPOOL), accounts::behind_pgpool),
     ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
     ("etcd", When::Changed(ETCD), etcd::check),
-    ("newest kube", When::Thorough, dependencies::newest_kube),
     ("feature sets", When::Thorough, feature_sets),
     ("seeds of all tests", When::Thorough, simulation_tests),
     ("soak", When::Thorough, soak),
     ("pgbouncer", When::Thorough, test::behind_pgbouncer),
     ("aws-lc", When::Thorough, test::with_aws_lc),
     ("lints of accounts", When::Thorough, accounts::lint),
-    ("sqlx 0.8", When::Thorough, accounts::test_with_old_sqlx),
+    ("clients", When::Thorough, accounts::other_clients),
+    ("sqlx versions", When::Thorough, accounts::with_each_sqlx),
     ("oldest frameworks", When::Thorough, dependencies::oldest_frameworks),
     ("bench", When::Thorough, bench::check),
-    ("instructions", When::Thorough, instructions::check),
     ("readme", When::Thorough, readme::check),
     ("links in programs", When::Thorough, programs_documentation),
     ("publish", When::Thorough, release::dry_run),
@@ -250,8 +247,8 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "redlock")?;
     clippy_with(shell, "serde")?;
     clippy_with(shell, "axum,actix-web,tonic")?;
-    clippy_with(shell, "sqlx")?;
-    clippy_with(shell, "cron,metrics,queue,sqlx,tonic")?;
+    clippy_with(shell, "sqlx-0_8")?;
+    clippy_with(shell, "cron,metrics,queue,sqlx,sqlx-0_8,tonic")?;
     shell.run(&mut shell.cargo("test --doc --package lock-runtime --features sqlx -- sqlx Tied".split(' ')))
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn oldest(shell: &Shell) -> Result<()> {
 /// # Errors
 /// As for [`oldest`].
 pub(crate) fn oldest_frameworks(shell: &Shell) -> Result<()> {
-    let features = "lock-runtime/sqlx,lock-runtime/axum,lock-runtime/actix-web,lock-runtime/tonic,lock-runtime/metrics";
+    let features = "lock-runtime/sqlx,lock-runtime/sqlx-0_8,lock-runtime/axum,lock-runtime/actix-web,lock-runtime/tonic,lock-runtime/metrics";
     check(shell, "oldest", features, minimal)
 }
 
@@ -47,25 +47,10 @@ fn minimal(update: &mut Command) -> &mut Command {
         .args(["-Z", "direct-minimal-versions"])
 }
 
-/// Checks `lock-kubernetes` with the newest kube, which needs a newer Rust than our minimum.
-///
-/// # Errors
-/// When clippy reports a warning.
-pub(crate) fn newest_kube(shell: &Shell) -> Result<()> {
-    let copy = shell.target().join("dependencies/kube");
-    copy_sources(shell, &copy, r#"members = ["lock-kubernetes"]"#)?;
-    let mut clippy = shell.cargo(["clippy", "--package", "lock-kubernetes", "--", "-D", "warnings"]);
-    fs::remove_file(copy.join("Cargo.lock")).context("cannot remove the copy of Cargo.lock")?;
-    clippy
-        .current_dir(&copy)
-        .env("CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS", "allow");
-    shell.run(clippy.env("CARGO_TARGET_DIR", shell.target().join("dependencies/target")))
-}
-
 /// Runs clippy on a copy of the sources, so that the real Cargo.lock and its build do not change.
 fn check(shell: &Shell, name: &str, features: &str, choose: impl FnOnce(&mut Command) -> &mut Command) -> Result<()> {
     let copy = shell.target().join("dependencies").join(name);
-    copy_sources(shell, &copy, MEMBERS)?;
+    copy_sources(shell, &copy)?;
     let cargo = |arguments: &[&str]| {
         let mut command = shell.cargo(arguments);
         command.current_dir(&copy);
@@ -94,7 +79,7 @@ fn check(shell: &Shell, name: &str, features: &str, choose: impl FnOnce(&mut Com
     ]))
 }
 
-fn copy_sources(shell: &Shell, copy: &Path, members: &str) -> Result<()> {
+fn copy_sources(shell: &Shell, copy: &Path) -> Result<()> {
     if copy.exists() {
         fs::remove_dir_all(copy).with_context(|| format!("cannot remove {}", copy.display()))?;
     }
@@ -103,15 +88,15 @@ fn copy_sources(shell: &Shell, copy: &Path, members: &str) -> Result<()> {
     shell.run(
         shell
             .command("cp")
-            .args(["-R", "Cargo.lock", "lock-macros", "lock-runtime", "lock-kubernetes"])
+            .args(["-R", "Cargo.lock", "lock-macros", "lock-runtime"])
             .arg(copy),
     )?;
     shell.run(shell.command("cp").args(["-R", "tests/consumers"]).arg(&consumers))?;
 
     let manifest = fs::read_to_string(shell.root().join("Cargo.toml")).context("cannot read Cargo.toml")?;
-    fs::write(copy.join("Cargo.toml"), with_members(&manifest, members)?)
+    fs::write(copy.join("Cargo.toml"), with_members(&manifest, MEMBERS)?)
         .with_context(|| format!("cannot write Cargo.toml in {}", copy.display()))?;
-    for library in ["lock-macros", "lock-runtime", "lock-kubernetes"] {
+    for library in ["lock-macros", "lock-runtime"] {
         let path = copy.join(library).join("Cargo.toml");
         let manifest = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         fs::write(&path, without_dev_dependencies(&manifest))

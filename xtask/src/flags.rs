@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Parser};
 
-use crate::{bench, ci, fuzz, kubernetes, servers};
+use crate::{bench, ci, kubernetes, servers};
 
 /// Development tasks of this workspace
 #[derive(Parser)]
@@ -37,11 +37,6 @@ pub(crate) enum Task {
         #[arg(long)]
         bless: bool,
     },
-    /// Print what the annotated functions of a file expand to
-    Expand {
-        /// A Rust file, or the name of a fixture in tests/ui without .rs
-        file: String,
-    },
     /// Run the deterministic simulation: --seeds N, or --seed S --trace for one run
     #[command(disable_help_flag = true)]
     Sim(Forwarded),
@@ -56,21 +51,10 @@ pub(crate) enum Task {
         #[arg(long, default_value_t = 10_000)]
         count: u32,
     },
-    /// Run the fuzz targets, with cargo-fuzz
-    Fuzz {
-        /// How long each of them runs
-        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
-        minutes: u64,
-        /// This one only
-        #[arg(long, value_parser = fuzz::TARGETS)]
-        target: Option<String>,
-    },
     /// Measure what a lock costs, beside the raw client and other libraries
     ///
-    /// The tables, JSON files and plots are written to target/bench. BENCHMARKS.md describes them.
+    /// The tables are written to target/bench. BENCHMARKS.md describes them.
     Bench(bench::Flags),
-    /// Run mutation tests, with cargo-mutants: --list, --re lease/, --shard 1/8, …
-    Mutants(Forwarded),
     /// Remove each safeguard from a copy of the library, and check that its test then fails
     Safeguards {
         /// Only the safeguards whose name contains this

@@ -6,13 +6,9 @@ mod changes;
 mod ci;
 mod dependencies;
 mod etcd;
-mod expand;
 mod fault_runs;
 mod flags;
-mod fuzz;
-mod instructions;
 mod kubernetes;
-mod mutants;
 mod packages;
 mod readme;
 mod release;
@@ -49,13 +45,10 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Kubernetes(flags) => kubernetes::run(&shell, &flags),
         Task::Etcd(flags) => etcd::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
-        Task::Expand { file } => expand::run(&shell, &file),
         Task::Sim(flags) => fault_runs::simulation(&shell, &flags.arguments),
         Task::Chaos(flags) => fault_runs::chaos(&shell, &flags.arguments),
         Task::Payments { count } => fault_runs::payments(&shell, count),
-        Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),
         Task::Bench(flags) => bench::run(&shell, &flags),
-        Task::Mutants(flags) => mutants::run(&shell, &flags.arguments),
         Task::Safeguards { only } => safeguards::run(&shell, only.as_deref()),
         Task::Ci(flags) => ci::run(&shell, &flags),
     }

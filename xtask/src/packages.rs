@@ -12,6 +12,8 @@ pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
 pub(crate) const POSTGRES: &[Program] = &[("initdb", "postgresql"), ("pgrep", "procps")];
 pub(crate) const PGBOUNCER: &[Program] = &[("pgbouncer", "pgbouncer")];
 pub(crate) const PGPOOL: &[Program] = &[("pgpool", "pgpool2")];
+/// The library that diesel links.
+pub(crate) const LIBPQ: &[Program] = &[("pg_config.libpq-dev", "libpq-dev")];
 /// Creates certificates as the PostgreSQL manual does.
 pub(crate) const OPENSSL: &[Program] = &[("openssl", "openssl")];
 /// For the web page of `lock-cli`.
