@@ -349,6 +349,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`, so it accepts a cached result instead of the lock.
     pub(crate) accepts_result: bool,
+    /// True if the call has `permits`, even if its one permit is taken as an exclusive lock.
+    pub(crate) wants_permit: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -491,6 +493,7 @@ impl ResolvedOptions {
             mode,
             caller: Caller::Outside,
             accepts_result: false,
+            wants_permit: options.permits.is_some(),
         })
     }
 }

@@ -622,7 +622,7 @@ impl<'a> AcquireCall<'a> {
         let waited = self.options.wait.holder.map(|_| self.now().since(self.limits.started));
         let mut error = LockError::held_by(self.keys, waited.unwrap_or_default(), holder);
         if let LockError::Conflict { wanted_permit, .. } = &mut error {
-            *wanted_permit = matches!(self.options.mode, crate::options::LockMode::Permits(_));
+            *wanted_permit = self.options.wants_permit;
         }
         error
     }

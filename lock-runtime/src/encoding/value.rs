@@ -73,6 +73,11 @@ impl Value {
         }
     }
 
+    fn as_byte(&self) -> Option<u8> {
+        let Self::Unsigned(number) = self else { return None };
+        u8::try_from(*number).ok()
+    }
+
     /// Returns the kind, the length and the content, so that different values give different bytes.
     pub(super) fn canonical(&self) -> Vec<u8> {
         let (kind, content) = match self {
@@ -85,7 +90,12 @@ impl Value {
             Self::Float(bits) => ('f', bits.to_be_bytes().into()),
             Self::String(text) => ('t', text.clone().into()),
             Self::Bytes(bytes) => ('y', bytes.clone()),
-            Self::Seq(elements) => ('l', elements.iter().flat_map(Self::canonical).collect()),
+            // serde writes a `Vec<u8>` as a sequence, and a request body can have millions of
+            // bytes.
+            Self::Seq(elements) => match elements.iter().map(Self::as_byte).collect() {
+                Some(bytes) => ('o', bytes),
+                None => ('l', elements.iter().flat_map(Self::canonical).collect()),
+            },
             Self::Map(entries) => {
                 let entries = entries
                     .iter()

@@ -150,7 +150,8 @@ impl Lease {
     }
 
     /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
-    /// needs the lock.
+    /// needs the lock. In the lease's own body, it also checks the leases of the enclosing bodies,
+    /// because their loss cannot cancel blocking code.
     ///
     /// ```
     /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
@@ -167,6 +168,11 @@ impl Lease {
     ///
     /// [`LockError::Lost`] if the lease was lost or released.
     pub fn ensure_held(&self) -> Result<(), LockError> {
+        self.check()?;
+        reentrancy::check_enclosing(self)
+    }
+
+    fn check(&self) -> Result<(), LockError> {
         let reason = match self.inner().state() {
             LeaseState::Held => return Ok(()),
             LeaseState::Lost(reason) => reason,
@@ -212,11 +218,11 @@ impl Lease {
         let now = || self.inner().clock.now();
         let asked = now();
         let mut replies = self.inner().request_renewal(asked);
-        self.ensure_held()?;
+        self.check()?;
         loop {
             // The lease owns the sender, so the channel stays open.
             drop(unconstrained(replies.changed()).await);
-            self.ensure_held()?;
+            self.check()?;
             let failure = replies.borrow().clone();
             match failure {
                 // Check the deadline, because the reply may belong to a renewal sent before this

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::task;
 
 use crate::context::ManagerContext;
+use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
@@ -64,13 +65,24 @@ impl HeldLeases {
 /// ```
 #[must_use]
 pub fn current() -> Option<Lease> {
-    let task = task::try_id();
-    HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|handle| handle.lease().clone()))
+    HELD_LEASES.with_borrow(|held| held.held_in(task::try_id()).next().map(|handle| handle.lease().clone()))
+}
+
+/// Checks the leases of the bodies that enclose the body of `lease`, if that one is running here.
+pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
+    HELD_LEASES.with_borrow(|held| {
+        let leases = held.held_in(task::try_id()).map(LeaseHandle::lease);
+        let mut enclosing = leases.skip_while(|other| !std::ptr::eq(other.inner(), lease.inner()));
+        enclosing.try_for_each(Lease::check)
+    })
 }
 
 /// Like [`tokio::task::spawn_blocking`], but keeps the locks of all enclosing bodies held until
 /// `work` has ended, even if the locked call is dropped. Their leases are renewed meanwhile, and
 /// [`current`] works in `work`. Outside a locked body, this is the same as tokio's function.
+///
+/// `work` starts at once, so call this inside the body: `run(async { spawn_blocking(work).await
+/// })`.
 ///
 /// Nothing can stop `work`. After a lost lease, `max_hold` or the grace period of a shutdown, it
 /// continues without the lock, perhaps beside a `compensate`. Call [`Lease::ensure_held`] before
@@ -127,15 +139,10 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
         }
     }
 
-    if handle.is_none() {
+    let Some(entered) = handle.take() else {
         return poll();
-    }
-    let task = task::try_id();
-    HELD_LEASES.with_borrow_mut(|held| {
-        if let Some(handle) = handle.take() {
-            held.push(handle, task);
-        }
-    });
+    };
+    HELD_LEASES.with_borrow_mut(|held| held.push(entered, task::try_id()));
     let _leave_body = LeaveBody(handle);
     poll()
 }

@@ -178,7 +178,7 @@ fn start_with_result(
     lost: Option<LostReason>,
 ) -> Option<Task<ReleaseOutcome>> {
     let pending = lease.result.get()?;
-    let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
+    let (released, result) = (pending.released.clone().drop_guard(), pending.get()?);
     // Count as a held lease, so that a shutdown allows its whole grace period for caching the
     // result.
     let held = lease.context.held_leases.token();
@@ -197,8 +197,8 @@ fn start_with_result(
     }))
 }
 
-/// Caches the body's result without releasing the lease, because a re-entrant guard still holds it
-/// or a shutdown has released it. Returns `None` if there is no result.
+/// Caches the body's result without releasing the lease, because a re-entrant guard or a blocking
+/// closure still holds it, or a shutdown has released it. Returns `None` if there is no result.
 #[cfg(feature = "once")]
 pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
@@ -208,7 +208,11 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
     }
     let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
     Some(PendingRelease::until_answered(start_for(leases, keys, async move {
-        store_result(&lease, &result, false, &background).await;
+        let is_stored = store_result(&lease, &result, false, &background).await;
+        // The release must not store the result again, because it may have been deleted by then.
+        if let Some(pending) = lease.result.get().filter(|_| is_stored) {
+            *pending.record.lock() = None;
+        }
         ReleaseOutcome::Released
     })))
 }

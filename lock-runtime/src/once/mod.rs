@@ -86,11 +86,11 @@ impl LockManager {
         self.0.context.capabilities.results(&key)?;
         let (mut keys, mut options) = (key.clone().into(), *options);
         // `once` allows `permits = 1`, but its body must run alone.
-        options.permits = None;
+        let wants_permit = options.permits.take().is_some();
         let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
             return Err(LockError::Reentered { key, wants_more: false });
         };
-        resolved.accepts_result = true;
+        (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
         let clock = self.0.acquirer(&key)?.clock();
         let started = clock.now();
         let lease = match self.0.acquire(&keys, &resolved, options.on_conflict, None).await? {

@@ -164,8 +164,9 @@ impl ResultSpec {
 /// A result to be cached when the lease is released.
 pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
-    /// Set once the body has returned `Ok`, unless its value is already `committed`.
-    record: Mutex<Option<String>>,
+    /// Set once the body has returned `Ok`, unless its value is already `committed`. Cleared
+    /// if it is stored before the release.
+    pub(crate) record: Mutex<Option<String>>,
     /// The value that a tied transaction has stored, once the server has confirmed the commit.
     pub(crate) committed: OnceLock<Box<RawValue>>,
     /// Cancelled when the request that stores the record and releases the lock has ended.
@@ -188,16 +189,12 @@ impl PendingResult {
     }
 
     pub(crate) fn set(&self, value: Result<&RawValue, &str>) {
-        let record = self.spec.record(value);
-        *self.record.lock() = Some(record);
+        *self.record.lock() = Some(self.spec.record(value));
     }
 
     pub(crate) fn get(&self) -> Option<NewResult> {
-        let record = self.record.lock().clone()?;
-        Some(NewResult {
-            record,
-            ttl: self.spec.ttl,
-        })
+        let (record, ttl) = (self.record.lock().clone()?, self.spec.ttl);
+        Some(NewResult { record, ttl })
     }
 }
 

@@ -82,3 +82,43 @@ async fn call_in_closure_is_nested() {
     let body = async { spawn_blocking(|| Handle::current().block_on(call)).await };
     locks.lock("a").run(body).await.unwrap().unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn closure_sees_loss_of_outer_lock() {
+    let (locks, gate) = (LockManager::in_memory(), Gate::default());
+    let ((finish, finished), started) = (channel::<()>(), gate.clone());
+    let (report, reported) = tokio::sync::oneshot::channel();
+    let work = move || {
+        started.signal();
+        finished.recv().unwrap();
+        report.send(current().unwrap().ensure_held())
+    };
+    let inner = locks.lock("inner").run(async { spawn_blocking(work).await });
+    let (ended, _) = tokio::join!(locks.lock("outer").run(inner), async {
+        gate.entered().await;
+        locks.force_release("outer").await.unwrap()
+    });
+    assert!(ended.unwrap_err().is_lost());
+    finish.send(()).unwrap();
+    let error = soon("the closure's end", reported).await.unwrap().unwrap_err();
+    assert!(error.is_lost() && error.key().unwrap().as_str() == "outer", "{error}");
+}
+
+#[tokio::test]
+async fn end_of_closure_does_not_restore_forgotten_result() {
+    each_backend(async |fixture| {
+        let (locks, day) = (fixture.manager(), ms(86_400_000));
+        let (finish, finished) = channel::<()>();
+        let first = locks.lock("a").run_once(day, async {
+            drop(spawn_blocking(move || finished.recv()));
+            Ok::<_, LockError>(1)
+        });
+        assert_eq!(first.await.unwrap().unwrap(), 1);
+        assert!(locks.forget("a").await.unwrap());
+        drop(finish);
+        free_soon(locks, "a").await;
+        let second = locks.lock("a").run_once(day, async { Ok::<_, LockError>(2) });
+        assert_eq!(second.await.unwrap().unwrap(), 2);
+    })
+    .await;
+}

@@ -184,6 +184,10 @@ async fn call_without_permit_is_429() {
             assert!(error.is_conflict() && error.retry_after().is_some());
             assert_eq!(error.http_status(), 429);
         }
+        let once = request(0)
+            .permits(1)
+            .run_once(lock_tests::TIMEOUT, async { Ok::<_, LockError>(()) });
+        assert_eq!(once.await.unwrap_err().http_status(), 429);
         assert_eq!(request(0).acquire().await.unwrap_err().http_status(), 409);
     })
     .await;

@@ -369,6 +369,7 @@ async fn fingerprint_ignores_only_order_of_map_entries() {
     assert!(is_same_request(f64::NAN, f64::NAN).await);
     assert!(!is_same_request(map(1), map(2)).await);
     assert!(!is_same_request([1, 2], [2, 1]).await);
+    assert!(!is_same_request([1, 2], [1, 258]).await);
     assert!(!is_same_request(("ab", "c"), ("a", "bc")).await);
     assert!(!is_same_request(None, Some(None::<u8>)).await);
     assert!(!is_same_request(None, Some(f64::NAN)).await);
