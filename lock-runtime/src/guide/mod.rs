@@ -98,6 +98,7 @@ pub mod stores {}
 ///
 /// <!--
 #[doc = include_str!("production.md")]
+#[doc = ""]
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 pub mod production {}
 

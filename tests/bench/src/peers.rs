@@ -28,11 +28,9 @@ pub(crate) async fn time(peer: &str, url: String) -> Result<Duration> {
         let token = Uuid::new_v4().to_string();
         let mut set = redis::cmd("SET");
         set.arg(("bench", &token, "NX", "PX", TTL.as_millis() as u64));
-        ensure!(set.query_async(&mut connection).await?, "the lock is not free");
-        ensure!(
-            release.key("bench").arg(&token).invoke_async(&mut connection).await?,
-            "the lock was lost"
-        );
+        let is_acquired: bool = set.query_async(&mut connection).await?;
+        let is_released: bool = release.key("bench").arg(&token).invoke_async(&mut connection).await?;
+        ensure!(is_acquired && is_released, "another client has the lock");
         Ok(())
     })
     .await
