@@ -69,8 +69,9 @@ async fn each_login_method_works_and_failures_name_their_cause() {
     connect(&login("guarded:a%40b@")).await;
     let is_rotated = AtomicBool::new(false);
     let credentials = move || {
-        let password = ["old", "a@b"][usize::from(is_rotated.swap(true, Ordering::Relaxed))];
-        std::future::ready(Ok(("guarded", password)))
+        // The old role is refused without SCRAM, which could use up the time for retries.
+        let user = ["dropped", "guarded"][usize::from(is_rotated.swap(true, Ordering::Relaxed))];
+        std::future::ready(Ok((user, "a@b")))
     };
     let builder = LockManager::builder().url(login("")).credentials(credentials);
     builder.connect().await.unwrap();

@@ -185,8 +185,7 @@ impl PostgresBackend {
         // Allow at least the URL's `connect_timeout`, plus one second to check or install the
         // schema.
         let patience = self.database.connector.first_timeout();
-        let timeout = timeout.max(patience + Duration::from_secs(1));
-        let deadline = self.deadline(timeout)?;
+        let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
         let retries = deadline.within(timeout * 3 / 4);
         // Retry a rejected login if there is a `credentials` function, because it may return a new
         // password. Without such a function, the error is final.
