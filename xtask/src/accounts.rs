@@ -57,7 +57,7 @@ pub(crate) fn other_clients(shell: &Shell) -> Result<()> {
 pub(crate) fn with_each_sqlx(shell: &Shell) -> Result<()> {
     let to_0_8 = [
         (r#""sqlx", "tls-ring""#, r#""sqlx-0_8", "tls-ring""#),
-        (r#""0.9.1""#, r#""0.8""#),
+        (r#"{ version = "0.9.1""#, r#"{ version = "0.8""#),
         ("postgres::TiedTransaction", "postgres::sqlx_0_8::TiedTransaction"),
     ];
     for (version, changes, task) in [
